@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from cw_snapshot.coordinator.node.operations.upload import begins
+from cw_snapshot.coordinator.node.operations.upload import read_offsets
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.storage.backends.backend import Backend
@@ -90,7 +90,7 @@ class Ours(Tool):
     def store_in(self, repository: Repository, files: Path) -> None:
         """As a take does it: ranks begin apart, and small images share a lane."""
         paths = sorted(files.iterdir(), key=lambda path: path.stat().st_size, reverse=True)
-        places = begins([path.stat().st_size for path in paths], tree=0)
+        places = read_offsets([path.stat().st_size for path in paths], tree=0)
         broker = LocalBroker(repository.load_index())
         with (
             TreeWriter(
@@ -112,7 +112,7 @@ class Ours(Tool):
         target.mkdir()
         reader = TreeReader(self.open(), self.snapshots[0])
         sinks = {name: FileSink(target / name, stream.size or 0) for name, stream in reader.streams.items()}
-        reader.pour(sinks, threads=THREADS)
+        reader.restore_pages(sinks, threads=THREADS)
         for sink in sinks.values():
             sink.close()
 

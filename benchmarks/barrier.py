@@ -18,11 +18,11 @@ from statistics import median
 
 from benchmarks.report import Report, Row, arguments, at_most
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
-from cw_snapshot.coordinator.operations.phase_driver import Conductor
+from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
+from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, Outcome, Phase
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
@@ -41,7 +41,7 @@ def agents(nodes: int) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(prefix="cw-bench-") as made, ExitStack() as stack:
         folder = Path(made)
         domains = [f"p{number}.bench" for number in range(min(PROCESSES, nodes))]
-        certificates.make("bench", {f"*.{domain}": "127.0.0.1" for domain in domains}, folder)
+        certificates.write_certificates("bench", {f"*.{domain}": "127.0.0.1" for domain in domains}, folder)
         ports = {}
         for domain in domains:
             pair = [folder / f"*.{domain}.{kind}" for kind in ("pem", "key")]
@@ -56,7 +56,7 @@ def agents(nodes: int) -> Iterator[Cluster]:
             assert process.stdout is not None
             ports[domain] = int(process.stdout.readline())
         names = (f"a{number}.{domains[number % len(domains)]}" for number in range(nodes))
-        identity = Identity(folder / "ca.pem", folder / "coordinator.pem", folder / "coordinator.key")
+        identity = TlsIdentity(folder / "ca.pem", folder / "coordinator.pem", folder / "coordinator.key")
         yield Cluster({name: f"127.0.0.1:{ports[name.partition('.')[2]]}" for name in names}, identity)
 
 
@@ -72,13 +72,13 @@ def one(cluster: Cluster, epoch: int) -> tuple[float, float, float]:
             for node in clients
         }
         barrier = Barrier(epoch, clients, TAKE)
-        links = NodeLinks(clients, begins, LocalBroker(ChunkIndex(())))
+        links = AgentTransport(clients, begins, LocalBroker(ChunkIndex(())))
         limits = deadlines.take_phases(timedelta(seconds=60))
-        conductor = Conductor(barrier, links, limits, lambda *_: None)
+        conductor = PhaseDriver(barrier, links, limits, lambda *_: None)
         done = conductor.run()
-        assert barrier.outcome is Outcome.DONE, barrier.why
+        assert barrier.outcome is BarrierOutcome.DONE, barrier.why
         links.finish(durable=True)
-        assert not conductor.settle(deadlines.GIVE_UP)
+        assert not conductor.wait_for_participants(deadlines.GIVE_UP)
     heard = list(done.facts[Phase.GO].values())
     told = min(times[Phase.STOP] for times in heard)
     begun = done.times[Phase.OPEN]

@@ -18,8 +18,16 @@ from pathlib import Path
 
 import grpc
 
-from cw_snapshot.coordinator.protocol.barrier import TAKE, Command, Do, Member, Phase, Reaction, Vote
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.barrier import (
+    TAKE,
+    BarrierParticipant,
+    Phase,
+    PhaseCommand,
+    Reaction,
+    RunPhase,
+    Vote,
+)
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 
@@ -31,17 +39,17 @@ async def describe(_request: wire.DescribeRequest, _context: object) -> wire.Nod
 async def operate(messages: AsyncIterator[wire.ToNode], _context: object) -> AsyncIterator[wire.FromNode]:
     """One agent's part of one operation. With its last votes it tells when it had heard of each phase."""
     begin = (await anext(messages)).begin
-    member = Member(begin.epoch, "a", TAKE)
+    member = BarrierParticipant(begin.epoch, "a", TAKE)
     heard: dict[str, float] = {}
     async for message in messages:
         if message.WhichOneof("body") != "command":
             return
         phase = Phase(message.command.phase)
         heard[phase] = time.monotonic()
-        reactions: list[Reaction | None] = [member.command(Command(message.command.epoch, phase))]
+        reactions: list[Reaction | None] = [member.command(PhaseCommand(message.command.epoch, phase))]
         while reactions:
             reaction = reactions.pop(0)
-            if isinstance(reaction, Do):
+            if isinstance(reaction, RunPhase):
                 reactions += member.done(reaction.phase)
             elif isinstance(reaction, Vote):
                 told = json.dumps(heard if phase is Phase.GO else {})
@@ -64,7 +72,7 @@ async def main() -> None:
         ),
     }
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service.SERVICE, methods)])
-    identity = Identity(*(Path(path) for path in sys.argv[1:4]))
+    identity = TlsIdentity(*(Path(path) for path in sys.argv[1:4]))
     port = server.add_secure_port("127.0.0.1:0", identity.server())
     await server.start()
     print(port, flush=True)

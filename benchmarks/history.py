@@ -22,10 +22,10 @@ from pathlib import Path
 from benchmarks.report import Report, Row, against, arguments
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
 from tests.loopback import agent_on_loopback
 
 RUNNING = ("one", "two")
@@ -76,7 +76,7 @@ def node(folder: Path, ended: int, report: Report) -> Iterator[dict[str, Callabl
         assert tuple(client.describe("one", timedelta(minutes=5)).running_jobs) == RUNNING
         if ended:
             report.add(Row("first_use_after_upgrade", time.monotonic() - begun, "s"))
-        poll = partial(running_jobs, Settings(state), Now.read(), print, Ends())
+        poll = partial(running_jobs, Settings(state), Instant.now(), print, AllocationEndTimes())
         yield {"ps": partial(command, state, "ps"), "poll": poll, "describe": partial(client.describe, "one")}
 
 

@@ -23,7 +23,7 @@ from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
 from benchmarks.report import Report, Row, against, arguments, at_least, at_most
 from cw_snapshot.lab import labs, namespaces
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.build import compile_c
 
@@ -40,7 +40,7 @@ FAILBACK_SECONDS = 2.0
 class Bench:
     """The nodes and the programs."""
 
-    def __init__(self, plan: LabPlan, folder: Path, quick: bool) -> None:
+    def __init__(self, plan: LabTopology, folder: Path, quick: bool) -> None:
         self.plan, self.folder = plan, folder
         self.traffic = net_chaos.build(folder)
         self.peer = compile_c([Path(__file__).parent / "jobs/net_peer.c"], folder / "net_peer", "-O2")
@@ -50,7 +50,7 @@ class Bench:
         """One command on each node, until both end."""
         running = [
             subprocess.Popen(
-                [*namespaces.entering(node.namespace), *command], stdout=subprocess.PIPE, text=True
+                [*namespaces.command_prefix(node.namespace), *command], stdout=subprocess.PIPE, text=True
             )
             for node, command in zip(self.plan.members, commands, strict=True)
         ]
@@ -68,7 +68,7 @@ class Bench:
 
     def iperf(self, seconds: float) -> tuple[float, float]:
         """GB/s of all links together, and processor seconds per GB at both ends."""
-        server, client = (namespaces.entering(node.namespace) for node in self.plan.members)
+        server, client = (namespaces.command_prefix(node.namespace) for node in self.plan.members)
         ports = list(enumerate(self.plan.members[0].nics))
         servers = [
             subprocess.Popen(
@@ -95,12 +95,12 @@ class Bench:
         return carried / seconds, percent / 100 * seconds / carried
 
 
-def limit_links(plan: LabPlan) -> None:
+def limit_links(plan: LabTopology) -> None:
     """2 Gbit/s each, both ways, for as long as the lab is there."""
     for node in plan.members:
         for port in node.nics:
             limit = f"qdisc replace dev {port.nic} root tbf rate 2gbit burst 1mb latency 20ms"
-            namespaces.run([*namespaces.entering(node.namespace), "tc", *limit.split()])
+            namespaces.run([*namespaces.command_prefix(node.namespace), "tc", *limit.split()])
 
 
 def throughput(bench: Bench, report: Report, rounds: int, suffix: str = "") -> None:
@@ -182,7 +182,7 @@ def failback(bench: Bench, report: Report, rounds: int) -> None:
     ends = net_chaos.start(bench.traffic, bench.folder, bench.plan, *options)
 
     def carried() -> list[int]:
-        answer = net_control.ask(ends[0].pid, "stats")
+        answer = net_control.request(ends[0].pid, "stats")
         assert answer is not None
         return [lane["bytes"] for lane in answer["communicators"][0]["lanes"][:NICS]]
 

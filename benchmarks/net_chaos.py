@@ -25,7 +25,7 @@ from typing import Any
 
 from benchmarks.net_faults import Fault, Faults, Kind, draw
 from cw_snapshot.lab import labs, namespaces
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.native import net_plugin
 from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
 from tests.build import compile_cc
@@ -47,14 +47,14 @@ def build(folder: Path) -> Path:
 
 
 def start(
-    program: Path, folder: Path, plan: LabPlan, *options: str, **settings: str
+    program: Path, folder: Path, plan: LabTopology, *options: str, **settings: str
 ) -> tuple[subprocess.Popen[str], subprocess.Popen[str]]:
     """The receiving end on the first node, the sending one on the second."""
     environment = os.environ | {"CWSNAP_NET_IFNAME": "eth"} | settings
     (folder / "handle").unlink(missing_ok=True)
     receiver, sender = (
         subprocess.Popen(
-            [*namespaces.entering(node.namespace), program, net_plugin(), role, folder, *options],
+            [*namespaces.command_prefix(node.namespace), program, net_plugin(), role, folder, *options],
             env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )
         for node, role in zip(plan.members, ("receive", "send"), strict=False)
@@ -78,7 +78,7 @@ class Outages:
 
 
 def inject(
-    plan: LabPlan, processes: tuple[int, int], count: int, seed: int, go_on: Callable[[], bool]
+    plan: LabTopology, processes: tuple[int, int], count: int, seed: int, go_on: Callable[[], bool]
 ) -> tuple[Counter[str], Outages]:
     """Make so many faults, at most three links at a time but for total outages; all are mended in the end."""
     dice = random.Random(seed)  # noqa: S311 - the same faults for the same seed
@@ -125,7 +125,7 @@ def footprint(pid: int) -> dict[str, int]:
     }
 
 
-def run(program: Path, plan: LabPlan, folder: Path, count: int, seed: int) -> dict[str, Any]:
+def run(program: Path, plan: LabTopology, folder: Path, count: int, seed: int) -> dict[str, Any]:
     """One run; returns what is reported. :raises RuntimeError: something was lost, wrong or stood still."""
     messages = count * MESSAGES_PER_FAULT
     pace = (f"rate={MESSAGES_PER_SECOND}", f"feed={MESSAGES_PER_FAULT}")

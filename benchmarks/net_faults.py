@@ -16,7 +16,7 @@ from enum import StrEnum
 from types import TracebackType
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.topology import LabTopology
 
 
 class Kind(StrEnum):
@@ -62,7 +62,7 @@ class Tool:
     """A program of iproute2 or nft that reads commands in a namespace."""
 
     def __init__(self, namespace: str, *words: str) -> None:
-        command = [*namespaces.entering(namespace), *words]
+        command = [*namespaces.command_prefix(namespace), *words]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
         )
@@ -80,7 +80,7 @@ class Tool:
 class Faults:
     """Makes faults between the first two nodes of a lab, and takes them back."""
 
-    def __init__(self, plan: LabPlan, processes: tuple[int, int]) -> None:
+    def __init__(self, plan: LabTopology, processes: tuple[int, int]) -> None:
         self._nodes = plan.members[:2]
         self._processes = processes
         batch = ("-force", "-batch", "-")

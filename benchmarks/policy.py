@@ -16,16 +16,16 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.report import Report, Row, arguments, at_most
-from cw_snapshot.coordinator.policy.config.rules import Rules
+from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
-from cw_snapshot.coordinator.policy.jobs.state import Memory, Story, Task
-from cw_snapshot.coordinator.policy.metrics import Metrics
-from cw_snapshot.coordinator.policy.runner import Runner, Surroundings
-from cw_snapshot.coordinator.policy.schedule.due import Outcome, Why
-from cw_snapshot.coordinator.policy.tasks import Work
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask, StateStore
+from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps
+from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, now_text
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
 from cw_snapshot.snapshot.kernel import procfs
 
 JOBS = 1000
@@ -41,17 +41,19 @@ policies:
 """
 
 
-class Waiting(Work):
+class Waiting(TaskExecutor):
     """Takes that only last."""
 
     def __init__(self) -> None:
         self.takes = 0
 
-    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
+    async def execute(
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+    ) -> RunOutcome:
         await asyncio.sleep(5)
-        story.took("20260101T000000Z-00000000", time.time(), 0.1, 5.0)
+        story.record_take("20260101T000000Z-00000000", time.time(), 0.1, 5.0)
         self.takes += 1
-        return Outcome.GOOD
+        return RunOutcome.GOOD
 
 
 def make_jobs(state: Path, process: int) -> None:
@@ -79,17 +81,17 @@ def make_jobs(state: Path, process: int) -> None:
 async def measure(state: Path, seconds: float) -> tuple[float, int]:
     """Share of a core that the runner uses, when it has found its jobs; and the takes meanwhile."""
     settings = Settings(state)
-    metrics, work, told, ends = Metrics(state / "x.prom"), Waiting(), list[str](), Ends()
+    metrics, work, told, ends = PolicyMetrics(state / "x.prom"), Waiting(), list[str](), AllocationEndTimes()
     file = state / "policy.yaml"
     file.write_text(POLICY)
-    around = Surroundings(
+    around = RunnerDeps(
         find_jobs=partial(running_jobs, settings, ends=ends),
         work=lambda _: work,
-        memory=Memory(state, procfs.boot_id()),
+        memory=StateStore(state, procfs.boot_id()),
         tell=told.append,
         metrics=metrics.update,
     )
-    runner = Runner(file, around)
+    runner = PolicyRunner(file, around)
     running = asyncio.create_task(runner.run())
     while len(told) < JOBS:
         await asyncio.sleep(0.1)
@@ -97,7 +99,7 @@ async def measure(state: Path, seconds: float) -> tuple[float, int]:
     takes, used, begun = work.takes, time.process_time(), time.monotonic()
     await asyncio.sleep(seconds)
     share = (time.process_time() - used) / (time.monotonic() - begun)
-    runner.end()
+    runner.shut_down()
     await running
     return share, work.takes - takes
 

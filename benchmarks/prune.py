@@ -35,7 +35,7 @@ from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, pru
 from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import commit_in_time
+from cw_snapshot.storage.write.safe_commit import commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter
 
 SECONDS, QUICK_SECONDS = 300, 30
@@ -96,7 +96,7 @@ class Job:
             writer.add_stream("memory", BytesSource(memory), "memory", self.size)
             made = writer.finish({})
         time.sleep(waiting)
-        commit = commit_in_time(
+        commit = commit_safely(
             self.repository,
             index=index,
             job=self.name,
@@ -122,7 +122,7 @@ def is_whole(repository: Repository, ref: SnapshotRef, size: int, digest: str) -
     sink = BytesSink(size)
     try:
         (node,) = repository.read_commit(ref).nodes
-        TreeReader(repository, node.ref).pour({"memory": sink}, threads=1)
+        TreeReader(repository, node.ref).restore_pages({"memory": sink}, threads=1)
     except CwError as error:
         print(f"{ref.snapshot}: {error}", file=sys.stderr)
         return False

@@ -65,7 +65,7 @@ def decoding(repository: Repository) -> float:
     (tree,) = repository.read_commit(repository.find("latest:ddp")).nodes
     reader = TreeReader(repository, tree.ref, index=repository.load_index())
     begin = time.monotonic()
-    reader.pour(dict.fromkeys(reader.streams, Nowhere()), threads=THREADS)
+    reader.restore_pages(dict.fromkeys(reader.streams, Nowhere()), threads=THREADS)
     return time.monotonic() - begin
 
 

@@ -212,7 +212,7 @@ def against_server(report: Report, images: Images, scratch: Path, rounds: int) -
         sink = Memory(size + 4096)
         mine, theirs = [], []
         for _ in range(rounds):
-            mine.append(spent(lambda: reader.pour({"pages": sink}, threads=THREADS)).wall)
+            mine.append(spent(lambda: reader.restore_pages({"pages": sink}, threads=THREADS)).wall)
             theirs.append(spent(read).wall)
     ratio = median(size / a / (stored / b) for a, b in zip(mine, theirs, strict=True))
     notes = f"in stored bytes {ratio * stored / size:.2f}"

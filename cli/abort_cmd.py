@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operation_records import find_operation
-from cw_snapshot.coordinator.records.operations.abort import abort, ended_in
+from cw_snapshot.coordinator.records.operations.abort import abort, describe_outcome
 from cw_snapshot.errors import ExitCode
 
 
@@ -25,7 +25,7 @@ from cw_snapshot.errors import ExitCode
 )
 @settings_options()
 @click.argument("operation", metavar="OP")
-def abort_command(context: Context, operation: str) -> None:
+def abort_command(context: CommandContext, operation: str) -> None:
     """Abort a running take, restore or move and wait for it to end.
 
     OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or move
@@ -40,5 +40,6 @@ def abort_command(context: Context, operation: str) -> None:
         "operation": folder.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "phase", "message")},
     }
-    text = f"{folder.name} of job {record['job']} was given up in phase {record['phase']}: {ended_in(record)}"
+    outcome = describe_outcome(record)
+    text = f"{folder.name} of job {record['job']} was given up in phase {record['phase']}: {outcome}"
     context.emit("abort", document, lambda: click.echo(text))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -25,7 +25,7 @@ _file = GivenPath()
 @click.option("--user-socket", type=_file, help="Serve ordinary users on this unix socket.")
 @click.option("--standby-dir", type=_file, metavar="DIR", help="Serve containers that mount this folder.")
 def agent_command(
-    context: Context,
+    context: CommandContext,
     node: str | None,
     listen: str | None,
     authority: Path | None,
@@ -47,7 +47,7 @@ def agent_command(
     if missing and (len(missing) < len(network) or not (user_socket or standby_dir)):
         raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
     context.store()
-    context.only_report()
+    context.mark_output_optional()
     ended = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: ended.set())
@@ -55,9 +55,9 @@ def agent_command(
     if node and listen and authority and certificate and key:
         from cw_snapshot.coordinator.node.agent import Agent
         from cw_snapshot.coordinator.node.server import serve
-        from cw_snapshot.coordinator.protocol.tls import Identity
+        from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 
-        identity = Identity(authority, certificate, key)
+        identity = TlsIdentity(authority, certificate, key)
         server = serve(Agent(node, context.settings), listen, identity, lambda: None)
     else:
         from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
@@ -69,9 +69,9 @@ def agent_command(
 
             user_service.offer(user_socket, context.settings, context.config)
         if standby_dir:
-            from cw_snapshot.coordinator.standby.service import offer
+            from cw_snapshot.coordinator.standby.service import serve_standbys
 
-            offer(standby_dir, context.settings, node)
+            serve_standbys(standby_dir, context.settings, node)
         expire_in_background(context.settings)
         click.echo("ready")
         ended.wait()

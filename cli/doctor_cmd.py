@@ -6,7 +6,7 @@ import os
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.node.operations.cleanup import Leftover, find_leftovers
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -44,7 +44,7 @@ def _print(findings: list[Finding]) -> None:
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)
 @settings_options()
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
-def doctor_command(context: Context, fix: bool) -> int:
+def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check that this machine can take and restore snapshots, and find leftovers of dead operations."""
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 

@@ -8,8 +8,8 @@ from datetime import timedelta
 
 import click
 
-from cw_snapshot.cli.base.command import Context, arguments, command, settings_options
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.command import CommandContext, arguments, command, settings_options
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -41,7 +41,7 @@ def parse_run_for(text: str) -> timedelta:
 @settings_options("repository", "threads", "trust")
 @click.option("--for", "run_for", default="10s", show_default=True, help="How long to watch the job.")
 @click.argument("snapshot", metavar="SNAP")
-def drill_command(context: Context, run_for: str, snapshot: str) -> None:
+def drill_command(context: CommandContext, run_for: str, snapshot: str) -> None:
     """Restore SNAP in isolation, let it run for a while, check every rank, and throw it away.
 
     The original job may keep running. The drill has no network and its own shared memory. Its writes go to
@@ -60,7 +60,7 @@ def drill_command(context: Context, run_for: str, snapshot: str) -> None:
         except OSError as error:
             raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
     repository = context.repository()
-    with Display() as display:
+    with TerminalProgress() as display:
         report = drill(snapshot, repository, context.settings, limit, display)
 
     def text() -> None:

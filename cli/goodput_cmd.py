@@ -7,32 +7,32 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context
+from cw_snapshot.cli.base.command import CommandContext
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.goodput.examples import EXAMPLES
-from cw_snapshot.coordinator.goodput.inputs import Inputs, read_inputs
-from cw_snapshot.coordinator.goodput.models import Result, compare, least
+from cw_snapshot.coordinator.goodput.inputs import GoodputInputs, read_inputs
+from cw_snapshot.coordinator.goodput.models import StrategyResult, best_strategies, compare_strategies
 
 
-def explain_goodput(context: Context, file: Path | None, example: str, *, print_inputs: bool) -> None:
+def explain_goodput(context: CommandContext, file: Path | None, example: str, *, print_inputs: bool) -> None:
     """Compare the strategies for a file's inputs, or else an example's; or only print those."""
-    inputs = read_inputs(file) if file else Inputs(example, EXAMPLES[example])
+    inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
     given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
     if print_inputs:
         context.answer("goodput-inputs", given, lambda: click.echo(inputs.to_yaml()))
         return
-    results = compare(inputs.fleet())
+    results = compare_strategies(inputs.fleet())
     document = {
         **given,
         "results": [asdict(result) for result in results],
-        "least": least(results),
+        "least": best_strategies(results),
         "published": [asdict(published) for published in inputs.published()],
         "notes": _notes(inputs),
     }
     context.answer("goodput", document, lambda: _print(inputs, results))
 
 
-def _notes(inputs: Inputs) -> list[str]:
+def _notes(inputs: GoodputInputs) -> list[str]:
     notes = ["cw-snapshot has not been measured on GPUs, and moves GPU jobs only by take and restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
@@ -45,7 +45,7 @@ def _notes(inputs: Inputs) -> list[str]:
     return notes
 
 
-def _print(inputs: Inputs, results: list[Result]) -> None:
+def _print(inputs: GoodputInputs, results: list[StrategyResult]) -> None:
     given = [(name, i.value, i.origin, i.source) for name, i in inputs.values.items()]
     print_table(("INPUT", "VALUE", "ORIGIN", "SOURCE"), given)
     click.echo()
@@ -55,7 +55,7 @@ def _print(inputs: Inputs, results: list[Result]) -> None:
     if split := [(r.strategy, r.simulated.parts) for r in results if r.simulated]:
         rows = [(name, *map(_percent, parts.values())) for name, parts in split]
         print_table(("SIMULATED LOSS OF", *map(str.upper, split[0][1])), rows)
-        best, *close = least(results)
+        best, *close = best_strategies(results)
         click.echo(f"\nloses least: {best}" + (f"; too close to call: {', '.join(close)}" if close else ""))
     else:
         click.echo("every strategy loses over 90%")
@@ -68,7 +68,7 @@ def _print(inputs: Inputs, results: list[Result]) -> None:
         click.echo(f"note: {remark}")
 
 
-def _row(r: Result) -> tuple[str, ...]:
+def _row(r: StrategyResult) -> tuple[str, ...]:
     interval = _time(r.interval_seconds) if r.interval_seconds else "-"
     start = (r.strategy, interval, _percent(r.linear.loss) if r.linear else "over 90%")
     if (e := r.simulated) is None:

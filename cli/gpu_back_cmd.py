@@ -6,10 +6,10 @@ from contextlib import nullcontext
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.take import gpu_rescue
@@ -31,7 +31,7 @@ from cw_snapshot.snapshot.take import gpu_rescue
 @settings_options()
 @click.option("--pid", type=click.IntRange(min=1), help="Act on the tree below this process.")
 @click.argument("job", required=False)
-def gpu_back_command(context: Context, pid: int | None, job: str | None) -> None:
+def gpu_back_command(context: CommandContext, pid: int | None, job: str | None) -> None:
     """Resume JOB with its GPU memory after a take left it stopped or waiting for its GPUs.
 
     You need this only if both the take and its helper `cw-gpu` were killed; otherwise the helper does it. For
@@ -45,8 +45,8 @@ def gpu_back_command(context: Context, pid: int | None, job: str | None) -> None
     store = context.store()
     root = pid or store.running(job or "").root_pid
     trail = audit.action(context.settings, "gpu-back", job=job, options={"pid": pid})
-    with trail, exclusive(store.lock_path(job), job) if job else nullcontext():
+    with trail, job_lock(store.lock_path(job), job) if job else nullcontext():
         recover_dead_operations()
-        pids = gpu_rescue.bring_back(tree.find(root))
+        pids = gpu_rescue.restore_gpu_state(tree.find(root))
     text = f"with their GPU memory: pid {', '.join(map(str, pids))}" if pids else "no process of it uses CUDA"
     context.emit("gpu-back", {"pids": pids}, lambda: click.echo(text))

@@ -34,9 +34,9 @@ def kubernetes_peers_command(service: str, join: str | None, authority: Path | N
     The DaemonSet in deploy/kubernetes runs it before and beside each agent. The log goes to stderr; --json
     has no effect.
     """
-    from cw_snapshot.coordinator.kubernetes.api import Api
+    from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
     from cw_snapshot.coordinator.kubernetes.certificates import issue
-    from cw_snapshot.coordinator.kubernetes.peers import Peers
+    from cw_snapshot.coordinator.kubernetes.peers import ClusterFileWriter
 
     if not re.fullmatch(f"{_NAME}/{_NAME}", service):
         raise click.BadParameter(f"{service!r} is not NAMESPACE/NAME", param_hint="--service")
@@ -45,7 +45,7 @@ def kubernetes_peers_command(service: str, join: str | None, authority: Path | N
     if (join is None) != (authority is None):
         raise click.UsageError("Give both --join and --authority, or neither.")
     namespace, name = service.split("/")
-    peers = Peers(Api.of_pod(), namespace, name, folder)
+    peers = ClusterFileWriter(KubernetesApi.in_cluster(), namespace, name, folder)
     if join is None or authority is None:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
         peers.follow(note)

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, absolute, command, settings_options
-from cw_snapshot.cli.base.groups import Group
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
+from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.state import require_root
@@ -29,7 +29,7 @@ _lab_option = click.option(
 )
 
 
-@click.group("lab", cls=Group)
+@click.group("lab", cls=CommandGroup)
 def lab_command() -> None:
     """A virtual cluster on this machine: namespaces as nodes, with links that can be cut.
 
@@ -46,7 +46,7 @@ def lab_command() -> None:
 @_lab_option
 @click.option("--nodes", default=2, show_default=True, help="How many nodes: n1, n2, …")
 @click.option("--nics", default=2, show_default=True, help="NICs of each node: eth0, eth1, …")
-def up_command(context: Context, name: str, nodes: int, nics: int) -> None:
+def up_command(context: CommandContext, name: str, nodes: int, nics: int) -> None:
     """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
     with callers_core_limit():  # agents pass it on to jobs
@@ -63,10 +63,10 @@ def up_command(context: Context, name: str, nodes: int, nics: int) -> None:
 @command("status", ExitCode.NOT_FOUND)
 @settings_options()
 @click.option("--lab", "name", help="Only this lab.")
-def status_command(context: Context, name: str | None) -> None:
+def status_command(context: CommandContext, name: str | None) -> None:
     """Show the labs, their nodes and the state of their links."""
     require_root()
-    found = [labs.find(name)] if name is not None else labs.every()
+    found = [labs.find(name)] if name is not None else labs.list_labs()
     documents = [document for lab in found if (document := _describe_if_there(lab)) is not None]
     context.answer("lab-status", {"labs": documents}, lambda: _print_nodes(documents))
 
@@ -74,7 +74,7 @@ def status_command(context: Context, name: str | None) -> None:
 @command("down", ExitCode.NOT_FOUND)
 @settings_options()
 @_lab_option
-def down_command(context: Context, name: str) -> None:
+def down_command(context: CommandContext, name: str) -> None:
     """Kill everything that runs in a lab, and remove it."""
     require_root()
     labs.down(name)
@@ -90,7 +90,7 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
     require_root()
     lab = labs.find(name)
     lab.require_power(node)
-    enter = host_names.entering(lab.plan, lab.folder, lab.node(node))
+    enter = host_names.node_command_prefix(lab.plan, lab.folder, lab.node(node))
     try:
         with callers_core_limit():
             os.execvp(enter[0], [*enter, *words])
@@ -104,12 +104,12 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
 @click.option("--silent", is_flag=True, help="Drop every frame, but keep the carrier up.")
 @click.argument("node")
 @click.argument("nic")
-def cut_command(context: Context, name: str, silent: bool, node: str, nic: str) -> None:
+def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic: str) -> None:
     """Cut the link of one NIC, as if its cable were pulled."""
     require_root()
     lab = labs.find(name)
     network.cut(lab.plan, lab.node(node), nic, silent=silent)
-    how = network.Link.SILENT if silent else network.Link.CUT
+    how = network.LinkState.SILENT if silent else network.LinkState.CUT
     document = {"lab": name, "node": node, "nic": nic, "link": how.value}
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {how}"))
 
@@ -119,13 +119,13 @@ def cut_command(context: Context, name: str, silent: bool, node: str, nic: str) 
 @_lab_option
 @click.argument("node")
 @click.argument("nic")
-def mend_command(context: Context, name: str, node: str, nic: str) -> None:
+def mend_command(context: CommandContext, name: str, node: str, nic: str) -> None:
     """Undo a cut."""
     require_root()
     lab = labs.find(name)
-    network.mend(lab.plan, lab.node(node), nic)
-    document = {"lab": name, "node": node, "nic": nic, "link": network.Link.UP.value}
-    context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.Link.UP}"))
+    network.repair(lab.plan, lab.node(node), nic)
+    document = {"lab": name, "node": node, "nic": nic, "link": network.LinkState.UP.value}
+    context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.LinkState.UP}"))
 
 
 @command("kill", ExitCode.NOT_FOUND)
@@ -133,7 +133,7 @@ def mend_command(context: Context, name: str, node: str, nic: str) -> None:
 @_lab_option
 @click.option("--unconfirmed", is_flag=True, help="The scheduler does not learn that the node is off.")
 @click.argument("node")
-def kill_command(context: Context, name: str, unconfirmed: bool, node: str) -> None:
+def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: str) -> None:
     """Cut a node's power: silent links, dead processes, no cache."""
     _change(context, name, node, lambda lab: lab.kill(node, confirmed=not unconfirmed))
 
@@ -142,7 +142,7 @@ def kill_command(context: Context, name: str, unconfirmed: bool, node: str) -> N
 @settings_options()
 @_lab_option
 @click.argument("node")
-def revive_command(context: Context, name: str, node: str) -> None:
+def revive_command(context: CommandContext, name: str, node: str) -> None:
     """Put a killed, isolated or drained node back into service."""
     _change(context, name, node, lambda lab: lab.revive(node))
 
@@ -152,7 +152,7 @@ def revive_command(context: Context, name: str, node: str) -> None:
 @_lab_option
 @click.option("--reason", default="drained by hand", help="Shown in logs and refusals.")
 @click.argument("node")
-def drain_command(context: Context, name: str, reason: str, node: str) -> None:
+def drain_command(context: CommandContext, name: str, reason: str, node: str) -> None:
     """Ask jobs to leave a node, as a scheduler does."""
     _change(context, name, node, lambda lab: lab.drain(node, reason))
 
@@ -161,7 +161,7 @@ def drain_command(context: Context, name: str, reason: str, node: str) -> None:
 @settings_options()
 @_lab_option
 @click.argument("node")
-def isolate_command(context: Context, name: str, node: str) -> None:
+def isolate_command(context: CommandContext, name: str, node: str) -> None:
     """Silence all links of a node, its agent's too. Its processes keep running."""
     _change(context, name, node, lambda lab: lab.isolate(node))
 
@@ -170,12 +170,12 @@ def isolate_command(context: Context, name: str, node: str) -> None:
 @settings_options()
 @_lab_option
 @click.argument("node")
-def rejoin_command(context: Context, name: str, node: str) -> None:
+def rejoin_command(context: CommandContext, name: str, node: str) -> None:
     """Reconnect an isolated node."""
     _change(context, name, node, lambda lab: lab.rejoin(node))
 
 
-def _change(context: Context, name: str, node: str, change: Callable[[Lab], None]) -> None:
+def _change(context: CommandContext, name: str, node: str, change: Callable[[Lab], None]) -> None:
     require_root()
     lab = labs.find(name)
     with callers_core_limit():  # a new agent passes it on to jobs
@@ -185,9 +185,9 @@ def _change(context: Context, name: str, node: str, change: Callable[[Lab], None
     context.emit("lab-node", document, lambda: click.echo(f"{node}: {state}"))
 
 
-def _state(lab: Lab, node: str, links: dict[str, network.Link]) -> str:
+def _state(lab: Lab, node: str, links: dict[str, network.LinkState]) -> str:
     state = lab.state(node)
-    silent = links.get(lab.node(node).management.name) is network.Link.SILENT
+    silent = links.get(lab.node(node).management.name) is network.LinkState.SILENT
     return "isolated" if silent and state != "killed" else state
 
 
@@ -195,7 +195,7 @@ def _describe_if_there(lab: Lab) -> dict[str, Any] | None:
     try:
         return _describe(lab)
     except namespaces.IpFailedError:
-        if network.missing(lab.plan):  # it is shutting down
+        if network.missing_parts(lab.plan):  # it is shutting down
             return None
         raise
 

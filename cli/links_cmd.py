@@ -12,12 +12,12 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.cli.links_report import print_test, verdict_lines
-from cw_snapshot.coordinator.diagnostics.straggler_rules import Verdict, unknown
+from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler, unknown
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.settings import parse_duration
@@ -58,7 +58,7 @@ _duration = partial(click.option, type=_seconds, metavar="DURATION", default="60
 @click.option("--factor", metavar="N", default=2.0, help="Name links N times slower than the others (2).")
 @click.argument("job", required=False)
 def links_command(
-    context: Context,
+    context: CommandContext,
     watch: bool,
     last: float,
     plugin: bool,
@@ -89,27 +89,27 @@ def links_command(
     return 0
 
 
-def _test(context: Context, nodes: list[str] | None, nics: str, within: float, factor: float) -> int:
-    from cw_snapshot.coordinator.diagnostics.link_test import survey
+def _test(context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float) -> int:
+    from cw_snapshot.coordinator.diagnostics.link_test import run_link_test
 
     if nodes is None or len(nodes) < 2:
         raise UsageError(what="--test needs at least two nodes: give --nodes A,B")
     if not factor > 1:
         raise UsageError(what="--factor must be more than 1")
-    report = survey(context.cluster(), nodes, nics, within, factor, note)
+    report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
     for message in report.notes:
         note(message)
     context.emit("links-test", report.to_json(), lambda: print_test(report))
     return int(report.exit_code)
 
 
-def _show(context: Context, job: str, watch: bool, last: float) -> None:
+def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
-    uses, silent = _ask(context, job)
+    uses, silent = _query_links(context, job)
     if not watch:
-        _tell(silent, uses)
-        verdict = _judge(context, job, last, silent)
+        _print_notes(silent, uses)
+        verdict = _find_straggler(context, job, last, silent)
         found = [use.to_json() for use in uses]
         document = {"job": job, "links": found, "silent": silent, "waits_for": verdict.to_json()}
         context.answer("links", document, lambda: _print(uses, {}, verdict))
@@ -117,21 +117,21 @@ def _show(context: Context, job: str, watch: bool, last: float) -> None:
     asked = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
-        verdict = _judge(context, job, last, silent)
+        verdict = _find_straggler(context, job, last, silent)
         click.clear()
-        _tell(silent, uses)
+        _print_notes(silent, uses)
         _print(uses, rates, verdict)
         sys.stdout.flush()
         if nobody_reads():
             return
         time.sleep(_PERIOD)
         before, since = uses, asked
-        uses, silent = _ask(context, job)
+        uses, silent = _query_links(context, job)
         asked = time.monotonic()
         rates = nic_usage.rates(before, uses, asked - since)
 
 
-def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
+def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[str]]:
     """The links of all ranks, and why those of some are not known."""
     from cw_snapshot.coordinator.cluster.agents import ask_all
 
@@ -158,25 +158,25 @@ def _ask(context: Context, job: str) -> tuple[list[NicUse], list[str]]:
     return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), silent
 
 
-def _judge(context: Context, job: str, seconds: float, silent: list[str]) -> Verdict:
-    from cw_snapshot.coordinator.diagnostics.stragglers import look_back, verdict_of
+def _find_straggler(context: CommandContext, job: str, seconds: float, silent: list[str]) -> Straggler:
+    from cw_snapshot.coordinator.diagnostics.stragglers import recent_straggler, straggler_of
     from cw_snapshot.coordinator.node.monitoring import wait_times
 
     if silent:
         return unknown("a part of the job does not answer")
     if cluster_job := context.store().on_nodes(job):
-        return look_back(cluster_job, context.cluster(), seconds)
-    return verdict_of([("-", wait_times.of_processes(context.store().running(job).root_pid, seconds))])
+        return recent_straggler(cluster_job, context.cluster(), seconds)
+    return straggler_of([("-", wait_times.of_processes(context.store().running(job).root_pid, seconds))])
 
 
-def _tell(silent: list[str], uses: list[NicUse]) -> None:
+def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
     for message in silent:
         note(message)
     if not uses and not silent:
         note("no process of this job uses the net plugin")
 
 
-def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verdict: Verdict) -> None:
+def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verdict: Straggler) -> None:
     rows = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))

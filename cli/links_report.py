@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.tables import cut, print_table, printable
+from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.diagnostics.link_test import Report
-    from cw_snapshot.coordinator.diagnostics.straggler_rules import Verdict
+    from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
+    from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler
 
 _PARTS = {"pair": "pair", "nic": "NIC", "switch": "switch side"}
 _MOST_FAULTS = 40
 
 
-def verdict_lines(verdict: Verdict) -> list[str]:
+def verdict_lines(verdict: Straggler) -> list[str]:
     who = {
         "rank": f"rank {verdict.rank}" + ("" if verdict.node == "-" else f" on {verdict.node}"),
         "node": f"node {verdict.node}",
@@ -28,7 +28,7 @@ def verdict_lines(verdict: Verdict) -> list[str]:
     return [printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in verdict.evidence))]
 
 
-def print_test(report: Report) -> None:
+def print_test(report: LinkTestReport) -> None:
     found, rows = report.comparison, []
     for name, paths in found.paths.items():
         counts = len(found.networks[name]), len(paths), len(found.bad.intersection(paths))
@@ -36,7 +36,7 @@ def print_test(report: Report) -> None:
         rows.append((name, *map(str, counts), rate_text(found.usual[name]), rate_text(lowest)))
     print_table(("NETWORK", "NICS", "PATHS", "BAD", "USUAL", "LOWEST"), rows)
     for fault in report.faults[:_MOST_FAULTS]:
-        nics = cut(", ".join(fault.nics), 200)
+        nics = truncate(", ".join(fault.nics), 200)
         click.echo(printable(f"{fault.state} {_PARTS[fault.kind]} {nics}: {fault.evidence}"))
     if len(report.faults) > _MOST_FAULTS:
         click.echo(f"and {len(report.faults) - _MOST_FAULTS} more; --json lists all")

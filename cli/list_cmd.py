@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.errors import SnapshotNotFoundError
@@ -53,27 +53,27 @@ def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[st
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 @click.argument("job", required=False)
-def list_command(context: Context, job: str | None) -> int:
+def list_command(context: CommandContext, job: str | None) -> int:
     """List all snapshots in the repository, or only those of JOB, oldest first.
 
     A snapshot marked as bad is damaged or failed to restore; `latest:JOB` skips it. One marked as
     recoverable is not durable: it is in the nodes' caches, and only a recovery can use it.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts, ordered_with
+    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots, in_order_with_cached
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
     from cw_snapshot.storage.catalog.order import clock_notes, timeline
     from cw_snapshot.storage.catalog.pins import list_pins
 
     repository = context.repository()
     refs = repository.list_snapshots(job)
-    caches = Drafts(context.settings, job)
+    caches = CachedSnapshots(context.settings, job)
     drafts = caches.recoverable(repository, refs)
     if job is not None and not refs and not drafts:
         raise SnapshotNotFoundError(token=f"latest:{job}")
     commits, damaged = repository.read_commits(refs)
     pinned, bad = list_pins(repository), bad_snapshots(repository, job)
     now = datetime.now(UTC)
-    ordered = ordered_with(commits, drafts)
+    ordered = in_order_with_cached(commits, drafts)
     commits, notes = timeline(ordered), clock_notes(ordered, now) + caches.notes
 
     def text() -> None:

@@ -13,17 +13,17 @@ from functools import cache, partial
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.streams import Output, nobody_reads
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads
 from cw_snapshot.coordinator.node.jobs.logs import (
+    LinePrefixer,
     LogBlock,
-    Prefixer,
     ReadLog,
     follow,
     read_log,
     read_to_present_end,
 )
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -44,7 +44,7 @@ _POLL = timedelta(milliseconds=200)
 )
 @click.argument("job")
 def logs_command(
-    context: Context, following: bool, tail: int | None, nodes: tuple[str, ...], job: str
+    context: CommandContext, following: bool, tail: int | None, nodes: tuple[str, ...], job: str
 ) -> None:
     """Print the stdout and stderr of JOB.
 
@@ -65,7 +65,7 @@ def logs_command(
     _print(context, job, {"": partial(read_log, store, job)}, following=following, tail=tail)
 
 
-def follow_output(context: Context, job: str, begin: int | None) -> None:
+def follow_output(context: CommandContext, job: str, begin: int | None) -> None:
     """Print a job's output until it ends.
 
     :param begin: offset in its log; None, for a job on several nodes: where their logs end now.
@@ -84,22 +84,22 @@ def follow_output(context: Context, job: str, begin: int | None) -> None:
 
 
 @contextmanager
-def _reads_of(context: Context, job: ClusterJob, nodes: Sequence[str]) -> Iterator[dict[str, ReadLog]]:
+def _reads_of(context: CommandContext, job: ClusterJob, nodes: Sequence[str]) -> Iterator[dict[str, ReadLog]]:
     strangers = set(nodes) - set(job.nodes)
     if strangers:
         raise UsageError(
             what=f"job {job.id} runs on {', '.join(job.nodes)}, not on {', '.join(sorted(strangers))}"
         )
-    names = member_names(job.nodes)
+    names = participant_names(job.nodes)
     wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
-    from cw_snapshot.coordinator.cluster.interrupted_migration import located
+    from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 
     cluster, jobs = context.cluster(), context.store().cluster
     with ExitStack() as stack:
         client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
 
         def node_of(tree: int) -> str:
-            now = located(jobs, job, cluster)
+            now = current_record(jobs, job, cluster)
             return (now if now.incarnation == job.incarnation else job).nodes[tree]
 
         def read(tree: int, offset: int, tail: int | None) -> LogBlock:
@@ -111,12 +111,12 @@ def _reads_of(context: Context, job: ClusterJob, nodes: Sequence[str]) -> Iterat
 
 
 def _print(
-    context: Context, job: str, reads: Mapping[str, ReadLog], *, following: bool, tail: int | None
+    context: CommandContext, job: str, reads: Mapping[str, ReadLog], *, following: bool, tail: int | None
 ) -> None:
     if context.json:
         _emit(job, reads, tail)
         return
-    prefixer = Prefixer(reads) if len(reads) > 1 else None
+    prefixer = LinePrefixer(reads) if len(reads) > 1 else None
 
     def write(name: str, data: bytes) -> None:
         sys.stdout.buffer.write(prefixer.lines(name, data) if prefixer else data)
@@ -166,7 +166,7 @@ def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
                 write('"')
     except CwError as error:
         write(f', "cut_short": {json.dumps(error.message)}')
-        if (output := click.get_current_context().find_object(Output)) is not None:
+        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
             output.as_json = False  # no second document
         raise
     finally:

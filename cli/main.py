@@ -9,10 +9,10 @@ from collections.abc import Callable
 import click
 
 from cw_snapshot.cli.base.command import arguments, note, report_error, unexpected, wants_json
-from cw_snapshot.cli.base.groups import FileGroup
-from cw_snapshot.cli.base.streams import Output, OutputLostError, make_streams_safe
+from cw_snapshot.cli.base.groups import LazyGroup
+from cw_snapshot.cli.base.streams import CommandOutput, OutputLostError, make_streams_safe
 from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
-from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
 COMMANDS = {
@@ -65,7 +65,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 
 
 @click.group(
-    cls=FileGroup,
+    cls=LazyGroup,
     summaries=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
@@ -106,7 +106,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     return status
 
 
-def _status(given: list[str], output: Output) -> int:
+def _status(given: list[str], output: CommandOutput) -> int:
     def fail(error: CwError) -> int:
         output.result = error
         return report_error(error, as_json=_as_json(given, output))
@@ -135,11 +135,11 @@ def _status(given: list[str], output: Output) -> int:
             traceback.print_exc()
         return fail(SystemFailedError(error))
     except Exception as error:
-        if signal_behind(error):  # an import turned the signal into this error
+        if causing_signal(error):  # an import turned the signal into this error
             return fail(CommandInterruptedError())
         traceback.print_exc()
         return fail(unexpected(error))
 
 
-def _as_json(given: list[str], output: Output) -> bool:
+def _as_json(given: list[str], output: CommandOutput) -> bool:
     return wants_json(given) if output.as_json is None else output.as_json

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.findings import label, refusals, together
+from cw_snapshot.snapshot.findings import label, merge_similar, refusals
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.migration.plan import MoveReport
+    from cw_snapshot.coordinator.migration.plan import MigrationReport
 
 
 @command(
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 )
 @click.argument("job")
 def migrate_command(
-    context: Context,
+    context: CommandContext,
     sources: tuple[list[str], ...],
     destinations: tuple[list[str], ...],
     interface: str | None,
@@ -100,22 +100,22 @@ def migrate_command(
         _settle(context, job, assume_dead)
         return
     from cw_snapshot.coordinator.migration.migrate import migrate
-    from cw_snapshot.coordinator.migration.plan import MoveRequest
-    from cw_snapshot.coordinator.node.operations.refusals import MoveRefusedError
-    from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+    from cw_snapshot.coordinator.migration.plan import MigrationRequest
+    from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
+    from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 
-    site = AgentSite(store, context.settings, [*known.nodes, *new])
-    request = MoveRequest(job, old, new, interface, force)
-    with Display() as display:
+    site = ClusterExecutor(store, context.settings, [*known.nodes, *new])
+    request = MigrationRequest(job, old, new, interface, force)
+    with TerminalProgress() as display:
         if or_restart or drain:
-            from cw_snapshot.coordinator.recovery.evacuate import Evacuation, evacuate
+            from cw_snapshot.coordinator.recovery.evacuate import EvacuationOptions, evacuate
 
-            report = evacuate(request, Evacuation(or_restart, gpu, drain), site, display)
+            report = evacuate(request, EvacuationOptions(or_restart, gpu, drain), site, display)
         else:
             report = migrate(request, site, display, plan_only=plan)
     if not force and plan and (bad := refusals(report.findings)):
-        raise MoveRefusedError(bad)
-    for finding in together(report.findings):
+        raise MigrationRefusedError(bad)
+    for finding in merge_similar(report.findings):
         note(printable(f"{label(finding)}: {finding}"))
     for line in report.notes:
         note(printable(f"note: {line}"))
@@ -125,7 +125,7 @@ def migrate_command(
         context.emit("migrate", report.to_json(), lambda: _print_report(report))
 
 
-def _print_plan(report: MoveReport) -> None:
+def _print_plan(report: MigrationReport) -> None:
     click.echo(f"job {report.job} can move with a pause of about {report.predicted_pause_seconds:.1f} s")
     for t in report.trees:
         click.echo(
@@ -134,7 +134,7 @@ def _print_plan(report: MoveReport) -> None:
         )
 
 
-def _print_report(report: MoveReport) -> None:
+def _print_report(report: MigrationReport) -> None:
     paused = "" if report.pause_seconds is None else f"; it paused for {report.pause_seconds:.2f} s"
     by = f" by way of snapshot {report.snapshot}" if report.snapshot else ""
     click.echo(f"job {report.job} has moved{by}{paused}")
@@ -145,13 +145,13 @@ def _print_report(report: MoveReport) -> None:
         click.echo(line)
 
 
-def _settle(context: Context, job: str, assume_dead: tuple[str, ...]) -> None:
+def _settle(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
     from cw_snapshot.coordinator.cluster.interrupted_migration import settle
     from cw_snapshot.coordinator.migration.migrate import refuse_if_waiting
 
     jobs = context.store().cluster
-    with jobs.alone(job):
-        move = jobs.open_move(job)
+    with jobs.lock(job):
+        move = jobs.open_migration(job)
         settled = settle(jobs, move, context.cluster(), assume_dead=assume_dead) if move else None
         now = jobs.find(job)
     assert now is not None

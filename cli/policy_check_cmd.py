@@ -6,14 +6,14 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 
 
 @command("check", meanings={})
 @settings_options()
 @click.argument("file", type=GivenPath())
-def check_command(context: Context, file: Path) -> None:
+def check_command(context: CommandContext, file: Path) -> None:
     """Check the policy FILE and report every error with its line and field."""
     from cw_snapshot.coordinator.policy.config.parser import read_policy
 

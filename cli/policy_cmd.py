@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.groups import FileGroup
+from cw_snapshot.cli.base.groups import LazyGroup
 
 POLICY_COMMANDS = {
     "check": "check a policy file",
@@ -13,6 +13,6 @@ POLICY_COMMANDS = {
 }
 
 
-@click.group("policy", cls=FileGroup, summaries=POLICY_COMMANDS, prefix="policy_")
+@click.group("policy", cls=LazyGroup, summaries=POLICY_COMMANDS, prefix="policy_")
 def policy_command() -> None:
     """Take snapshots automatically. See docs/guides/policies.md for a starter file."""

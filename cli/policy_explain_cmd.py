@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.policy.explain.explanation import Explanation
-    from cw_snapshot.coordinator.policy.explain.own_checkpoints import Comparison
+    from cw_snapshot.coordinator.policy.explain.explanation import PolicyExplanation
+    from cw_snapshot.coordinator.policy.explain.own_checkpoints import CheckpointComparison
 
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @click.option("--print-inputs", is_flag=True, help="With --goodput: print the inputs as a file to edit.")
 @click.argument("file", type=GivenPath(), required=False)
 def explain_command(
-    context: Context,
+    context: CommandContext,
     *,
     only: str | None,
     picture: Path | None,
@@ -72,33 +72,37 @@ def explain_command(
         _explain(context, only, picture, file)
 
 
-def _explain(context: Context, only: str | None, picture: Path | None, file: Path) -> None:
+def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
     from cw_snapshot.coordinator.policy.config import parser
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.explain import explanation
-    from cw_snapshot.coordinator.policy.healing.state_store import Charts
+    from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.jobs import discovery, state
-    from cw_snapshot.coordinator.policy.runner import runner_works
+    from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
-    from cw_snapshot.coordinator.slurm_allocation import Ends
+    from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
     document = parser.read_policy(file)
     settings = settings_of(document, context.settings)
-    now = clocks.Now.read()
-    jobs = [job for job in discovery.running_jobs(settings, now, note, Ends()) if only in (None, job.id)]
+    now = clocks.Instant.now()
+    jobs = [
+        job
+        for job in discovery.running_jobs(settings, now, note, AllocationEndTimes())
+        if only in (None, job.id)
+    ]
     if only is not None and not jobs:
         raise UsageError(what=f"no job {only} runs here")
     repository = replace(context, settings=settings).repository()
-    known = state.Memory(settings.state_dir, boot_id())
-    charts = Charts(settings.state_dir, boot_id())
+    known = state.StateStore(settings.state_dir, boot_id())
+    charts = HealingStateStore(settings.state_dir, boot_id())
     found = explanation.explain(
-        document, jobs, lambda job: known.of(job, now, runs=True), repository, now, charts
+        document, jobs, lambda job: known.load(job, now, runs=True), repository, now, charts
     )
     if picture is not None:
         _plot(picture, found)
-    works = runner_works(settings.state_dir)
+    works = runner_is_active(settings.state_dir)
     context.answer(
         "policy-explain", {"jobs": [e.to_json() for e in found], "runner": works}, lambda: _print(found)
     )
@@ -106,7 +110,7 @@ def _explain(context: Context, only: str | None, picture: Path | None, file: Pat
         note("no runner is active here: to take snapshots, start `cw-snapshot policy run FILE`")
 
 
-def _print(found: list[Explanation]) -> None:
+def _print(found: list[PolicyExplanation]) -> None:
     if not found:
         click.echo("no job runs here")
     for job in found:
@@ -141,7 +145,7 @@ def _print(found: list[Explanation]) -> None:
         click.echo()
 
 
-def _print_comparison(c: Comparison) -> None:
+def _print_comparison(c: CheckpointComparison) -> None:
     from cw_snapshot.coordinator.policy.explain.own_checkpoints import FORMULA
 
     every = f"{c.interval_seconds:.0f} s"
@@ -158,7 +162,7 @@ def _print_comparison(c: Comparison) -> None:
         )
 
 
-def _plot(target: Path, found: list[Explanation]) -> None:
+def _plot(target: Path, found: list[PolicyExplanation]) -> None:
     from cw_snapshot.coordinator.policy.explain.plot import plot
 
     measured = {job.job: job.measured for job in found if job.measured is not None}

@@ -31,7 +31,7 @@ from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 
-from cw_snapshot.coordinator.policy.subprocesses import OURS
+from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import Settings
@@ -63,7 +63,7 @@ def _listen(what: str, address: str) -> tuple[socket.socket, str]:
         raise UsageError(what=f"{what} can't be served at {address!r}: {error}") from error
 
 
-class Server:
+class PageServer:
     """The runner's handle on the server. Each address is HOST:PORT or None; port 0 picks a free one.
 
     :raises UsageError: an address is invalid or unavailable.
@@ -145,7 +145,7 @@ class Server:
                     self._process = self._start()
 
 
-class _Pages:
+class _PageCache:
     """Makes pages on demand, one at a time, however many clients ask."""
 
     def __init__(self, settings: str) -> None:
@@ -168,7 +168,7 @@ class _Pages:
     def _make(self) -> bytes | None:
         try:
             done = subprocess.run(
-                [*OURS, "report", "--html", "--output", "-"],
+                [*CLI_ARGV, "report", "--html", "--output", "-"],
                 env=os.environ | json.loads(self.settings),
                 input=b"",
                 capture_output=True,
@@ -184,7 +184,7 @@ class _Pages:
         return None
 
 
-class _Client(BaseHTTPRequestHandler):
+class _HttpHandler(BaseHTTPRequestHandler):
     """What both ports have in common."""
 
     acceptor: Acceptor
@@ -208,7 +208,7 @@ class _Client(BaseHTTPRequestHandler):
         """Clients must not fill the runner's log."""
 
 
-class _Families:
+class _MetricsCollector:
     """The runner's newest metrics. They are decoded only for a client."""
 
     def __init__(self) -> None:
@@ -222,12 +222,12 @@ class _Families:
             yield family
 
 
-class _MetricsClient(_Client, MetricsHandler):
+class _MetricsHttpHandler(_HttpHandler, MetricsHandler):
     registry = CollectorRegistry()
 
 
-class _PageClient(_Client):
-    pages = _Pages("")
+class _PageHttpHandler(_HttpHandler):
+    pages = _PageCache("")
     names: set[str]
 
     def do_GET(self) -> None:
@@ -246,7 +246,7 @@ class _PageClient(_Client):
         self.do_GET()
 
     def _page(self) -> bytes | None:
-        with self.acceptor.working_for(self.connection):
+        with self.acceptor.deadline_suspended(self.connection):
             return self.pages.get()
 
     def _is_for_us(self) -> bool:
@@ -277,17 +277,17 @@ def main(page: str, host: str, metrics: str = "-1") -> None:
     """Serve on inherited sockets until stdin ends; -1 stands for none."""
     forbid_core_dumps()
     os.nice(10)
-    _PageClient.names = {"localhost", host.lower(), platform.node().lower()}
-    _MetricsClient.registry.register(families := _Families())
+    _PageHttpHandler.names = {"localhost", host.lower(), platform.node().lower()}
+    _MetricsHttpHandler.registry.register(families := _MetricsCollector())
     if metrics != "-1":
-        _MetricsClient.serve(int(metrics))
+        _MetricsHttpHandler.serve(int(metrics))
     for line in sys.stdin:
         if line.startswith("["):
             families.line = line
-        elif line != (before := _PageClient.pages.settings):
-            _PageClient.pages = _Pages(line)
+        elif line != (before := _PageHttpHandler.pages.settings):
+            _PageHttpHandler.pages = _PageCache(line)
             if not before and page != "-1":
-                _PageClient.serve(int(page))
+                _PageHttpHandler.serve(int(page))
     os.killpg(os.getpid(), signal.SIGKILL)  # with any `report` under way
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
@@ -35,7 +35,7 @@ from cw_snapshot.errors import CwError, ExitCode
 @click.option("--page", metavar="HOST:PORT", help="Serve the read-only status page here. It has no login.")
 @click.argument("file", type=GivenPath())
 def run_command(
-    context: Context, metrics: str | None, metrics_file: Path | None, page: str | None, file: Path
+    context: CommandContext, metrics: str | None, metrics_file: Path | None, page: str | None, file: Path
 ) -> None:
     """Take snapshots according to the policy FILE, until SIGTERM.
 
@@ -51,58 +51,60 @@ def run_command(
     """
     import asyncio
 
-    from cw_snapshot.cli.policy_page import Server
+    from cw_snapshot.cli.policy_page import PageServer
     from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.healing.healer import Healer
-    from cw_snapshot.coordinator.policy.healing.state_store import Charts
-    from cw_snapshot.coordinator.policy.healing.supervisor import Shared
+    from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+    from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
     from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
-    from cw_snapshot.coordinator.policy.jobs.pods import PodFacts
-    from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
-    from cw_snapshot.coordinator.policy.jobs.state import Memory
-    from cw_snapshot.coordinator.policy.metrics import Metrics
-    from cw_snapshot.coordinator.policy.runner import Runner, Surroundings, only_runner
-    from cw_snapshot.coordinator.policy.tasks import RealWork
+    from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
+    from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
+    from cw_snapshot.coordinator.policy.jobs.state import StateStore
+    from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+    from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
+    from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
-    from cw_snapshot.coordinator.slurm_allocation import Ends
+    from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
-    shared = Shared(Charts(settings.state_dir, boot_id()), note)
-    healer, ends, takes = Healer(settings, shared), Ends(), CachedTakes(settings.state_dir)
-    numbers = Metrics(metrics_file, shared.cases.values(), takes.newest)
-    server: Server | None = None
+    shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note)
+    healer, ends, takes = Healer(settings, shared), AllocationEndTimes(), RecoverableTakes(settings.state_dir)
+    numbers = PolicyMetrics(metrics_file, shared.cases.values(), takes.newest)
+    server: PageServer | None = None
 
-    def work_for(document: PolicyDocument) -> RealWork:
+    def work_for(document: PolicyDocument) -> CommandTaskExecutor:
         current = settings_of(document, settings)
         if server is not None:
             server.show(current)
-        work = RealWork(current, context.config, note)
-        healer.follow(document, work)
+        work = CommandTaskExecutor(current, context.config, note)
+        healer.set_policy(document, work)
         return work
 
-    around = Surroundings(
-        find_jobs=partial(running_jobs, settings, ends=ends, pods=PodFacts(), takes=takes, over=shared.over),
+    around = RunnerDeps(
+        find_jobs=partial(
+            running_jobs, settings, ends=ends, pods=PodTracker(), takes=takes, over=shared.over
+        ),
         work=work_for,
-        memory=Memory(settings.state_dir, boot_id()),
+        memory=StateStore(settings.state_dir, boot_id()),
         tell=note,
         metrics=numbers.update,
         healer=healer,
     )
 
     async def work() -> None:
-        await Runner(file, around).run()
+        await PolicyRunner(file, around).run()
 
-    with only_runner(settings.state_dir), ExitStack() as stack:
+    with runner_lock(settings.state_dir), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it
         expire_in_background(settings)
         if metrics is not None or page is not None:
-            server = stack.enter_context(closing(Server(page, metrics, context.config)))
+            server = stack.enter_context(closing(PageServer(page, metrics, context.config)))
             numbers.publish = server.publish
             for line in server.addresses():
                 note(line)

@@ -6,11 +6,11 @@ from dataclasses import asdict
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.tables import cut, print_table, printable
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, readable, to_json
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
@@ -27,18 +27,18 @@ def _processes(view: JobView) -> str:
         return "-"
 
 
-def _state(context: Context, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
+def _state(context: CommandContext, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
     """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
 
     :param unknown: collects the reasons, which many jobs share.
     :param listed: the jobs that have not been seen to end.
     """
-    from cw_snapshot.coordinator.cluster.jobs import follow, note_if_ended
+    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
         jobs, cluster = context.store().cluster, context.cluster()
-        now, trees = follow(jobs, job, cluster)
+        now, trees = current_tree_states(jobs, job, cluster)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
         answers = trees.values()
@@ -69,7 +69,7 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
             ",".join(job.nodes),
             "-",
             job.started,
-            cut(" ".join(" ".join(job.command).split()), _LONGEST_COMMAND),
+            truncate(" ".join(" ".join(job.command).split()), _LONGEST_COMMAND),
         )
         for job in jobs
     ]
@@ -78,7 +78,7 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 @command("ps")
 @settings_options()
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
-def ps_command(context: Context, everything: bool) -> None:
+def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
     Warnings of a running job's start follow the table, on stderr.
@@ -86,8 +86,8 @@ def ps_command(context: Context, everything: bool) -> None:
     store = context.store()
     on_nodes = store.cluster
     if everything:
-        views = list(readable(store.names(), store.find, note))
-        known = [job for job in readable(on_nodes.names(), on_nodes.find, note) if job]
+        views = list(read_records(store.names(), store.find, note))
+        known = [job for job in read_records(on_nodes.names(), on_nodes.find, note) if job]
     else:
         views, known = store.all_running(note), on_nodes.active(note)
     unknown, listed = set[str](), set(on_nodes.index.entries())
@@ -107,7 +107,7 @@ def ps_command(context: Context, everything: bool) -> None:
                 str(v.record.init) if v.state is JobState.RUNNING else "-",
                 _processes(v),
                 v.record.started,
-                cut(" ".join(" ".join(v.record.command).split()), _LONGEST_COMMAND),
+                truncate(" ".join(" ".join(v.record.command).split()), _LONGEST_COMMAND),
             )
             for v in views
         ]

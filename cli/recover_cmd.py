@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
@@ -72,7 +72,7 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
 @click.option("--plan", is_flag=True, help="Only show what is lost, and what would replace it.")
 @click.argument("job")
 def recover_command(
-    context: Context,
+    context: CommandContext,
     spares: list[str] | None,
     assume_dead: tuple[str, ...],
     broken: tuple[str, ...],
@@ -88,15 +88,15 @@ def recover_command(
     A silent node counts as dead when the scheduler says that it is off, or when the job's lease has run out.
     Until then nothing is changed. Any machine with the cluster file and the repository can run this.
     """
-    with importing():
+    with heavy_imports():
         from cw_snapshot.coordinator.recovery.recover import RecoverRequest, Recovery
-        from cw_snapshot.coordinator.recovery.step_numbers import USUAL
+        from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 
     try:
         limit = parse_duration(wait)
     except ValueError as error:
         raise UsageError(what=f"--wait: {error}") from error
-    pattern = USUAL if step_pattern is None else _pattern(step_pattern)
+    pattern = DEFAULT_STEP_PATTERN if step_pattern is None else _pattern(step_pattern)
     store = context.store()
     if store.knows(job) and store.on_nodes(job) is None:
         raise UsageError(
@@ -107,7 +107,7 @@ def recover_command(
     for node in (*(spares or ()), *failed):
         cluster.address(node)
     request = RecoverRequest(job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan)
-    with Display() as display:
+    with TerminalProgress() as display:
         report = Recovery(request, context.settings, cluster, display, note).run()
     for line in report.notes:
         note(printable(f"note: {line}"))

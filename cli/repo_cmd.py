@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.groups import FileGroup
+from cw_snapshot.cli.base.groups import LazyGroup
 
 REPO_COMMANDS = {
     "init": "create an empty repository",
@@ -19,6 +19,6 @@ REPO_COMMANDS = {
 }
 
 
-@click.group("repo", cls=FileGroup, summaries=REPO_COMMANDS, prefix="repo_")
+@click.group("repo", cls=LazyGroup, summaries=REPO_COMMANDS, prefix="repo_")
 def repo_command() -> None:
     """Create and maintain repositories."""

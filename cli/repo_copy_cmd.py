@@ -9,10 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options, warn_of_conditions
+from cw_snapshot.cli.base.command import (
+    CommandContext,
+    command,
+    note,
+    settings_options,
+    warn_if_no_conditional_writes,
+)
 from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.thread_priority import yield_to_job
@@ -40,7 +46,7 @@ class TargetKeyNeededError(CwError):
 
 
 @dataclass(slots=True)
-class _Outcome:
+class _CopyResult:
     """The result of copying one snapshot."""
 
     ref: SnapshotRef
@@ -95,7 +101,7 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
     if name is None:
         return
     try:
-        target.refuse_name(name)
+        target.check_name_free(name)
     except CwError as error:
         note(f"warning: {error.message}; restore these by their ids")
 
@@ -111,7 +117,7 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
 @click.option("--all", "every", is_flag=True, help="All snapshots.")
 @click.argument("snapshots", nargs=-1, metavar="[SNAP]...")
 def copy_command(
-    context: Context,
+    context: CommandContext,
     to: str,
     to_passphrase_file: Path | None,
     to_key_file: Path | None,
@@ -135,15 +141,15 @@ def copy_command(
 
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)
-    warn_of_conditions(target)
+    warn_if_no_conditional_writes(target)
     if source.sealer.encrypts and not target.sealer.encrypts:
         note(
             "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
             "`repo init --encrypt` creates an encrypted one"
         )
     refs = chosen(source, snapshots, job, every)
-    outcomes: list[_Outcome] = []
-    with Display() as display:
+    outcomes: list[_CopyResult] = []
+    with TerminalProgress() as display:
         total = 0
 
         def progress(stats: WriteStats) -> None:
@@ -161,15 +167,15 @@ def copy_command(
             try:
                 commit = source.read_commit(ref)
                 if copier.has(commit):
-                    outcomes.append(_Outcome(ref, "present", WriteStats()))
+                    outcomes.append(_CopyResult(ref, "present", WriteStats()))
                     continue
                 _warn_of_name(target, commit.name)
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
                 total = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
-                    outcomes.append(_Outcome(ref, "copied", copier.copy(commit)))
+                    outcomes.append(_CopyResult(ref, "copied", copier.copy(commit)))
             except IntegrityError as error:  # the others may be intact
-                outcomes.append(_Outcome(ref, "failed", WriteStats(), error))
+                outcomes.append(_CopyResult(ref, "failed", WriteStats(), error))
             except CwError as error:
                 done = [o.ref for o in outcomes if o.outcome == "copied"]
                 error.evidence += [f"copied before: {r.job}/{r.snapshot}" for r in done]
@@ -181,10 +187,10 @@ def copy_command(
     return int(ExitCode.INTEGRITY) if any(o.error for o in outcomes) else 0
 
 
-def _text(outcomes: list[_Outcome]) -> Callable[[], None]:
+def _text(outcomes: list[_CopyResult]) -> Callable[[], None]:
     told = {"copied": "copied", "present": "was there", "failed": "NOT COPIED"}
 
-    def row(outcome: _Outcome) -> tuple[str, ...]:
+    def row(outcome: _CopyResult) -> tuple[str, ...]:
         sizes = (outcome.stats.seen_bytes, outcome.stats.stored_bytes)
         shown = map(size_text, sizes) if outcome.outcome == "copied" else ("-", "-")
         return outcome.ref.snapshot, outcome.ref.job, *shown, told[outcome.outcome]

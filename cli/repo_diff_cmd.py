@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.tables import cut, print_table, printable, size_text
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.tables import print_table, printable, size_text, truncate
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.inspect.diff import Change, Pair, ProcessDiff, SnapshotDiff, TreeDiff
+    from cw_snapshot.coordinator.inspect.diff import ListDiff, Pair, ProcessDiff, SnapshotDiff, TreeDiff
     from cw_snapshot.coordinator.inspect.view import FileView
     from cw_snapshot.storage.format.commit import Commit
 
@@ -33,7 +33,7 @@ def _pair(pair: Pair[str] | Pair[int]) -> str:
     return str(first) if first == second else f"{first} -> {second}"
 
 
-def _counts(change: Change[Any]) -> str:
+def _counts(change: ListDiff[Any]) -> str:
     return f"+{len(change.came)} -{len(change.went)}" if change.came or change.went else "="
 
 
@@ -45,11 +45,11 @@ def _row(process: ProcessDiff) -> Sequence[str]:
         *map(size_text, sizes),
         _counts(process.mappings),
         _counts(process.environment),
-        cut(" ".join(process.command), _LONGEST_COMMAND),
+        truncate(" ".join(process.command), _LONGEST_COMMAND),
     )
 
 
-def _file_lines(files: Change[FileView]) -> list[str]:
+def _file_lines(files: ListDiff[FileView]) -> list[str]:
     before, after = ({file.path: size_text(file.size) for file in side} for side in (files.went, files.came))
     lines = [f"  - {path}  [{size}]" for path, size in before.items() if path not in after]
     lines += [f"  + {path}  [{size}]" for path, size in after.items() if path not in before]
@@ -86,23 +86,23 @@ def _print(first: Commit, second: Commit, found: SnapshotDiff) -> None:
 @click.option("--secrets", is_flag=True, help="Also show values that look secret.")
 @click.argument("first", metavar="SNAP")
 @click.argument("second", metavar="SNAP")
-def diff_command(context: Context, secrets: bool, first: str, second: str) -> None:
+def diff_command(context: CommandContext, secrets: bool, first: str, second: str) -> None:
     """Show what changed from the first SNAP to the second: processes, memory, mappings, files, environment.
 
     Reads no memory: it compares pages by their chunks, which average 128 KiB. Pages reported as equal are
     equal, but some reported as changed may be equal too. Memory that forked processes share counts for each
     of them. --json lists the added and removed mappings and variables.
     """
-    from cw_snapshot.coordinator.inspect.diff import compare
-    from cw_snapshot.coordinator.inspect.view import view_both
+    from cw_snapshot.coordinator.inspect.diff import compare_snapshots
+    from cw_snapshot.coordinator.inspect.view import load_views
 
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]
     with ExitStack() as trail:
         for commit in commits if secrets else ():
             trail.enter_context(audit.on_repository(context.settings, "reveal", repository, commit.ref))
-        before, after = view_both(repository, commits[0], commits[1], threads=context.settings.threads)
-    found = compare(before, after, None if secrets else Redactor())
+        before, after = load_views(repository, commits[0], commits[1], threads=context.settings.threads)
+    found = compare_snapshots(before, after, None if secrets else Redactor())
     names = {
         word: {"job": commit.job, "snapshot": commit.snapshot}
         for word, commit in zip(("first", "second"), commits, strict=True)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context, absolute, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
@@ -25,7 +25,7 @@ from cw_snapshot.errors import ExitCode
 @click.option("--node", "nodes", multiple=True, metavar="NODE", help="Only this node; may be repeated.")
 @click.argument("snapshot", metavar="SNAP")
 @click.argument("folder", metavar="DIR", type=GivenPath())
-def export_command(context: Context, nodes: tuple[str, ...], snapshot: str, folder: Path) -> None:
+def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: str, folder: Path) -> None:
     """Write SNAP as plain criu images, which criu can restore by itself.
 
     Each node gets a folder DIR/NODE with images, a script `restore.sh` that restores them without
@@ -38,7 +38,7 @@ def export_command(context: Context, nodes: tuple[str, ...], snapshot: str, fold
     what = {"to": absolute(folder), "nodes": nodes}
     with (
         audit.on_repository(context.settings, "export", repository, commit.ref, **what),
-        Display() as display,
+        TerminalProgress() as display,
     ):
         folders = export_snapshot(
             repository,

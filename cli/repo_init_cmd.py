@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options, warn_of_conditions
+from cw_snapshot.cli.base.command import (
+    CommandContext,
+    command,
+    note,
+    settings_options,
+    warn_if_no_conditional_writes,
+)
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.state import require_root
@@ -19,19 +25,19 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @settings_options("repository")
 @click.option("--encrypt", is_flag=True, help="Encrypt all stored data; needs a passphrase or a key file.")
-def init_command(context: Context, encrypt: bool) -> None:
+def init_command(context: CommandContext, encrypt: bool) -> None:
     """Create an empty repository. `take` never creates one.
 
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
     the command prompts for a passphrase. If you lose all keys, you lose all snapshots.
     """
-    from cw_snapshot.coordinator.open_repository import given_keys, repository_url
+    from cw_snapshot.coordinator.open_repository import configured_keys, repository_url
     from cw_snapshot.storage.backends.urls import open_backend
     from cw_snapshot.storage.catalog.repository import Repository
 
     require_root()
     url = repository_url(context.settings)
-    keys = given_keys(context.settings)
+    keys = configured_keys(context.settings)
     if keys and not encrypt:
         raise UsageError(what="a passphrase or key file is given, but not --encrypt: give both, or neither")
     if encrypt and not keys:
@@ -51,4 +57,4 @@ def init_command(context: Context, encrypt: bool) -> None:
             "Memory images hold secrets: anyone who can read this repository can read the memory of its "
             "jobs. `repo init --encrypt` creates an encrypted one."
         )
-    warn_of_conditions(repository)
+    warn_if_no_conditional_writes(repository)

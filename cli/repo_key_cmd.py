@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.groups import Group
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.encryption.keys import StoredKey, WrappingSecret
 
 
-@click.group("key", cls=Group)
+@click.group("key", cls=CommandGroup)
 def key_command() -> None:
     """List, add and remove the keys of an encrypted repository.
 
@@ -46,7 +46,7 @@ def _describe(key: StoredKey) -> dict[str, Any]:
 
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
-def list_command(context: Context) -> int:
+def list_command(context: CommandContext) -> int:
     """List the keys, oldest first."""
     repository = context.repository()
     keys, problems = _keyring(repository)[0].list()
@@ -68,19 +68,19 @@ def list_command(context: Context) -> int:
 @click.option("--new-key-file", type=GivenPath(), help="The new key file.")
 @click.option("--label", default="", help="Who or what it is for.")
 def add_command(
-    context: Context, new_passphrase_file: Path | None, new_key_file: Path | None, label: str
+    context: CommandContext, new_passphrase_file: Path | None, new_key_file: Path | None, label: str
 ) -> None:
     """Add a key. Prompts for a passphrase unless you give a file.
 
     A key file is any file of at least 32 random bytes; `head -c 32 /dev/urandom >FILE` makes one.
     """
     from cw_snapshot.coordinator.open_repository import read_key_file, read_passphrase
-    from cw_snapshot.storage.encryption.keys import LONGEST_LABEL
+    from cw_snapshot.storage.encryption.keys import MAX_LABEL_LENGTH
 
     if new_passphrase_file is not None and new_key_file is not None:
         raise UsageError(what="add one key at a time: give --new-passphrase-file or --new-key-file")
-    if len(label) > LONGEST_LABEL or not label.isprintable():
-        raise UsageError(what=f"a label has at most {LONGEST_LABEL} printable characters")
+    if len(label) > MAX_LABEL_LENGTH or not label.isprintable():
+        raise UsageError(what=f"a label has at most {MAX_LABEL_LENGTH} printable characters")
     repository = context.repository()
     keyring, master = _keyring(repository)
     secret: WrappingSecret
@@ -90,7 +90,7 @@ def add_command(
         secret = read_passphrase(new_passphrase_file)
     else:
         secret = ask_new_passphrase("--new-passphrase-file or --new-key-file")
-    known = keyring.opened_by(secret)  # a duplicate would still work after one copy is removed
+    known = keyring.find_key_id(secret)  # a duplicate would still work after one copy is removed
     with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as line:
         key_id = line["key"] = known or keyring.add(master, secret, label)
     said = f"it is key {key_id} already" if known else f"added key {key_id}"
@@ -110,7 +110,7 @@ def add_command(
 )
 @settings_options("repository")
 @click.argument("key", metavar="KEY")
-def remove_command(context: Context, key: str) -> None:
+def remove_command(context: CommandContext, key: str) -> None:
     """Remove KEY, an id from `list`, so that its passphrase or file no longer opens the repository.
 
     You can't remove the key that this command uses, so a working key always remains. Anyone who held KEY may

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.settings import parse_age, parse_duration
@@ -107,7 +107,7 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
 )
 @click.option("--alone", is_flag=True, help="Nothing else uses the repository: any --grace is safe, even 0.")
 def prune_command(
-    context: Context,
+    context: CommandContext,
     keep_within: str | None,
     time_zone: str,
     job: str | None,

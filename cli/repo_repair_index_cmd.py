@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 
 @command("repair-index", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
-def repair_index_command(context: Context) -> int:
+def repair_index_command(context: CommandContext) -> int:
     """Rebuild the index from the packs and delete its damaged parts.
 
     Safe to interrupt, to repeat, and to run during a take.

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text
 from cw_snapshot.errors import ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.storage.maintenance.stats import RepositoryStats, Usage
+    from cw_snapshot.storage.maintenance.stats import RepositoryStats, SpaceUsage
 
 
 def _saved(before: int, after: int) -> str:
@@ -34,22 +34,22 @@ def _print(stats: RepositoryStats) -> None:
     print_table(heads, [_row(job, usage) for job, usage in stats.jobs.items()])
 
 
-def _row(job: str, usage: Usage) -> tuple[str, ...]:
+def _row(job: str, usage: SpaceUsage) -> tuple[str, ...]:
     sizes = (usage.raw_bytes, usage.unique_bytes, usage.stored_bytes)
     return (job, str(usage.snapshots), *map(size_text, sizes))
 
 
 @command("stats", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads")
-def stats_command(context: Context) -> int:
+def stats_command(context: CommandContext) -> int:
     """Show what the repository holds and where it saves space.
 
     Each percentage refers to what remains after the previous line. Data that several jobs share counts in
     each job's row. `repo prune` frees garbage; running takes also account for some.
     """
-    from cw_snapshot.storage.maintenance.stats import measure
+    from cw_snapshot.storage.maintenance.stats import measure_repository
 
-    stats = measure(context.repository(), threads=context.settings.threads)
+    stats = measure_repository(context.repository(), threads=context.settings.threads)
     document = {
         **asdict(stats.total),
         "object_bytes": stats.object_bytes,

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
-from cw_snapshot.cli.verify_cmd import any_seed, parse_share, print_problems
+from cw_snapshot.cli.verify_cmd import parse_share, print_problems, random_seed
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -42,7 +42,7 @@ def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) ->
     help="Mark damaged snapshots, and make takes store the data of damaged packs again.",
 )
 def verify_command(
-    context: Context, read_data: bool, sample: str | None, seed: int | None, mark: bool
+    context: CommandContext, read_data: bool, sample: str | None, seed: int | None, mark: bool
 ) -> int:
     """Check that all data the snapshots need exists, and that packs and indexes agree.
 
@@ -53,8 +53,8 @@ def verify_command(
     damaged packs. A take that stores the same pages again also repairs older snapshots; `verify SNAP --mark`
     then clears the mark.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
-    from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad
+    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+    from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
     from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 
     if read_data and sample is not None:
@@ -65,15 +65,15 @@ def verify_command(
         repository,
         threads=context.settings.threads,
         share=share,
-        seed=any_seed() if seed is None else seed,
+        seed=random_seed() if seed is None else seed,
     )
     if mark:
         with audit.on_repository(context.settings, "mark", repository):
-            distrust_packs(repository, result.problems)
+            quarantine_packs(repository, result.problems)
             for ref in result.lost:
                 mark_bad(repository, ref)
             if result.lost:
-                Drafts(context.settings).forget(repository, result.lost)
+                CachedSnapshots(context.settings).forget(repository, result.lost)
     document = {
         "ok": not result.problems,
         "sound": [f"{ref.job}/{ref.snapshot}" for ref in result.sound],

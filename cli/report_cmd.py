@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import Context, absolute, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.operation_records import find_operation
@@ -35,7 +35,12 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @click.argument("operation", metavar="OP", required=False)
 def report_command(
-    context: Context, output: str | None, force: bool, html: bool, timeout: str | None, operation: str | None
+    context: CommandContext,
+    output: str | None,
+    force: bool,
+    html: bool,
+    timeout: str | None,
+    operation: str | None,
 ) -> None:
     """Bundle the diagnostics of a take or restore for a bug report: cw-snapshot-report-OP.tar.gz.
 
@@ -95,25 +100,25 @@ def _target(output: str | None, name: str, *, force: bool) -> Path:
     return target
 
 
-def _page(context: Context, output: str | None, timeout: str, *, force: bool) -> None:
+def _page(context: CommandContext, output: str | None, timeout: str, *, force: bool) -> None:
     from cw_snapshot.cli.status_page.page import render
-    from cw_snapshot.coordinator.inspect.overview import overview
+    from cw_snapshot.coordinator.inspect.overview import read_overview
     from cw_snapshot.coordinator.inspect.report_bundle import write_private
-    from cw_snapshot.coordinator.inspect.risk import Level
+    from cw_snapshot.coordinator.inspect.risk import RiskLevel
 
     try:
         limit = parse_duration(timeout)
     except ValueError as error:
         raise UsageError(what=f"--timeout: {error}") from error
     target = None if output == "-" else _target(output, "cw-snapshot-report.html", force=force)
-    found = overview(context.settings, limit)
+    found = read_overview(context.settings, limit)
     for problem in found.unread:
         note(f"warning: {problem}")
     if target is None:
         sys.stdout.buffer.write(render(found))
         return
     size = write_private(render(found), target, force=force)
-    at_risk = [verdict.job.id for verdict in found.jobs if verdict.level is Level.RISK]
+    at_risk = [verdict.job.id for verdict in found.jobs if verdict.level is RiskLevel.RISK]
     context.emit(
         "report-html",
         {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread},

@@ -11,21 +11,21 @@ import click
 from click.shell_completion import CompletionItem
 
 from cw_snapshot.cli.base.command import (
-    Command,
-    Context,
+    CliCommand,
+    CommandContext,
     absolute,
     command,
-    importing,
+    heavy_imports,
     note,
     settings_options,
 )
 from cw_snapshot.cli.base.nodes_option import NodeNames
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
-from cw_snapshot.snapshot.findings import Finding, label, together
+from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import RestoreReport
@@ -43,7 +43,7 @@ def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
     return policy, absolute(folder) if folder else None
 
 
-class FilesPolicy(click.ParamType[tuple[FilePolicy, Path | None]]):
+class FilesOption(click.ParamType[tuple[FilePolicy, Path | None]]):
     name = "POLICY"
 
     def convert(
@@ -60,7 +60,7 @@ class FilesPolicy(click.ParamType[tuple[FilePolicy, Path | None]]):
         return [CompletionItem(policy.value) for policy in FilePolicy if policy is not FilePolicy.REFUSE]
 
 
-class _RestoreCommand(Command):
+class _RestoreCommand(CliCommand):
     """Takes `--files redirect DIR`, where the option has two words."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -91,7 +91,7 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
     if "owner" in facts:  # older agents don't say
         uids = ", ".join(map(str, facts["uids"]))
         click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")
-    for finding in together(map(Finding.from_json, facts["findings"])):
+    for finding in merge_similar(map(Finding.from_json, facts["findings"])):
         click.echo(printable(f"{indent}{label(finding)}: {finding}"))
     for file in facts["files"]:
         why = f" ({file['why']})" if file["why"] else ""
@@ -133,7 +133,7 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @settings_options("repository", "threads", "trust")
 @click.option(
     "--files",
-    type=FilesPolicy(),
+    type=FilesOption(),
     metavar="rewind|keep|redirect DIR",
     help="What to do with writable files that have changed: truncate (the tail is saved beside the "
     "file), keep as they are, or give the job copies in DIR. Without it the restore is refused.",
@@ -152,7 +152,7 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @click.option("--no-lease", is_flag=True, help="Restore a job that had a lease without one.")
 @click.argument("snapshot", metavar="SNAP")
 def restore_command(
-    context: Context,
+    context: CommandContext,
     files: tuple[FilePolicy, Path | None] | None,
     plan: bool,
     nodes: list[str] | None,
@@ -168,9 +168,9 @@ def restore_command(
 
     A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
     """
-    with importing():
+    with heavy_imports():
         from cw_snapshot.coordinator.node.jobs.containers import named_target
-        from cw_snapshot.coordinator.operations.executor_choice import site_on
+        from cw_snapshot.coordinator.operations.executor_choice import executor_on
         from cw_snapshot.coordinator.operations.requests import RestoreRequest
         from cw_snapshot.coordinator.operations.restore import restore
         from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -188,8 +188,8 @@ def restore_command(
     request = RestoreRequest(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )
-    site = site_on(nodes, store, context.settings)
-    with Display() as display:
+    site = executor_on(nodes, store, context.settings)
+    with TerminalProgress() as display:
         report = restore(request, site, repository, display, plan_only=plan)
     for line in start_findings.warnings(report.job, report.start_findings):
         note(line)
@@ -199,4 +199,4 @@ def restore_command(
     for line in report.notes:
         note(f"note: {line}")
     context.emit("restore", report.to_json(), lambda: _print_report(report, contained=into is not None))
-    context.hand_over(report)
+    context.set_api_result(report)

@@ -10,23 +10,23 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, importing, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, note, settings_options
 from cw_snapshot.cli.base.notice_options import notice_of, notice_options
-from cw_snapshot.cli.base.start_options import start_options, tell_findings, tell_start
+from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.cli.logs_cmd import follow_output
-from cw_snapshot.cli.restore_cmd import FilesPolicy
+from cw_snapshot.cli.restore_cmd import FilesOption
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
-from cw_snapshot.coordinator.resume.preemption import Notice
-from cw_snapshot.coordinator.signals import interruptible, signal_behind
-from cw_snapshot.coordinator.slurm_allocation import requeue, started_again
+from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
+from cw_snapshot.coordinator.signals import causing_signal, interruptible
+from cw_snapshot.coordinator.slurm_allocation import requeue, was_requeued
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.resume.supervised import Files, Supervised
+    from cw_snapshot.coordinator.resume.supervised import FileOptions, SupervisedJob
 
-_LAST_WORDS_SECONDS = 5.0
+_FINAL_OUTPUT_SECONDS = 5.0
 """Time allowed for printing a job's last output."""
 
 
@@ -52,7 +52,7 @@ _LAST_WORDS_SECONDS = 5.0
 @click.option(
     "--files",
     "files",
-    type=FilesPolicy(),
+    type=FilesOption(),
     default="rewind",
     show_default=True,
     help="For files that the job wrote to after the snapshot, as in `restore`.",
@@ -69,7 +69,7 @@ _LAST_WORDS_SECONDS = 5.0
 )
 @click.option("--detach", is_flag=True, help="Don't wait for the job to end.")
 def resume_or_run_command(
-    context: Context,
+    context: CommandContext,
     request: StartRequest,
     nodes: list[str] | None,
     files: tuple[FilePolicy, Path | None],
@@ -89,23 +89,23 @@ def resume_or_run_command(
     \b
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
     """
-    with importing():
+    with heavy_imports():
         from cw_snapshot.coordinator.resume.attempts import resume
-        from cw_snapshot.coordinator.resume.supervised import Files
+        from cw_snapshot.coordinator.resume.supervised import FileOptions
 
     if (on_signal or queue_again) and detach:
         raise UsageError(what="--detach waits for nothing; leave out --on-signal and --requeue")
     notice = notice_of(on_signal, grace)
     context.store()
-    job = _supervised(context, request, Files(*files), nodes)
+    job = _supervised(context, request, FileOptions(*files), nodes)
     job.refuse_if_running()
     owner = of_user(request.user) if request.user else None
     done = resume(job.repository, request.job, job.restore, note, owner, strict=strict)
     if done.snapshot is None:
-        tell_start(request, on_nodes=nodes is not None)
+        print_start_notes(request, on_nodes=nodes is not None)
         job.start()
     found = job.describe()
-    tell_findings(request.job, found["start_findings"])
+    print_start_findings(request.job, found["start_findings"])
     if done.snapshot and found["command"] != list(request.command):
         was = shlex.join(found["command"])
         note(f"note: the job is still `{was}`; a new command is only for a start from the beginning")
@@ -120,37 +120,39 @@ def resume_or_run_command(
     output = Thread(target=_print_output, args=(context, request.job, job.log_begin), daemon=True)
     if not context.json:  # its document is all that is printed
         output.start()
-    status = _stand_for(job, notice)
+    status = _supervise(job, notice)
     if status is None:
         note(f"interrupted; job {request.job} runs on")
         return int(ExitCode.ABORTED)
     if output.is_alive():
-        output.join(_LAST_WORDS_SECONDS)
+        output.join(_FINAL_OUTPUT_SECONDS)
     if status == ExitCode.AGAIN and queue_again and (wrong := requeue(os.environ)):
         note(f"the job could not be queued again: {wrong}")
     return status
 
 
-def _supervised(context: Context, request: StartRequest, files: Files, nodes: list[str] | None) -> Supervised:
-    from cw_snapshot.coordinator.resume.supervised import OnThisNode
+def _supervised(
+    context: CommandContext, request: StartRequest, files: FileOptions, nodes: list[str] | None
+) -> SupervisedJob:
+    from cw_snapshot.coordinator.resume.supervised import SupervisedLocalJob
 
     repository, settings = context.repository(), context.settings
     if nodes is None:
-        return OnThisNode(request, repository, settings, files, note)
-    from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
+        return SupervisedLocalJob(request, repository, settings, files, note)
+    from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
 
-    again = started_again(os.environ)
-    return OnNodes(request, repository, settings, files, context.cluster(), nodes, note, again)
+    again = was_requeued(os.environ)
+    return SupervisedClusterJob(request, repository, settings, files, context.cluster(), nodes, note, again)
 
 
-def _print_output(context: Context, job: str, begin: int | None) -> None:
+def _print_output(context: CommandContext, job: str, begin: int | None) -> None:
     try:
         follow_output(context, job, begin)
     except (CwError, OSError) as error:
         note(f"the output of {job} is not printed any more: {error}")
 
 
-def _stand_for(job: Supervised, notice: Notice | None) -> int | None:
+def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | None:
     """Wait on the job's behalf. Returns its status, 75 if it was saved, or None if we were interrupted and it
     keeps running."""
     try:
@@ -161,7 +163,7 @@ def _stand_for(job: Supervised, notice: Notice | None) -> int | None:
                     return int(ExitCode.AGAIN)
             return job.wait()
     except CwError as error:
-        if (cause := signal_behind(error)) is None:
+        if (cause := causing_signal(error)) is None:
             raise
     if cause != "SIGTERM":
         return None
@@ -170,15 +172,15 @@ def _stand_for(job: Supervised, notice: Notice | None) -> int | None:
     return job.wait()
 
 
-def _save(job: Supervised, notice: Notice) -> bool:
+def _save(job: SupervisedJob, notice: PreemptionNotice) -> bool:
     """Wait for the notice, then take the job and end it. False when it ended first or keeps running."""
-    if not notice.wait(job.runs, job.expected):
+    if not notice.wait(job.runs, job.expected_durable_seconds):
         return False
     try:
-        snapshot = notice.insist(job.save)
+        snapshot = notice.retry_take(job.save)
     except CwError as error:
         note(f"the job could not be saved: {error}")
-        if signal_behind(error):
+        if causing_signal(error):
             raise
         return False
     note(f"saved as {snapshot}; run the same command again to resume")

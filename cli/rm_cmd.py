@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.errors import SnapshotPinnedError
 
@@ -25,7 +25,9 @@ from cw_snapshot.storage.errors import SnapshotPinnedError
     "--job", "jobs", multiple=True, metavar="JOB", help="Instead, remove this ended job; may be repeated."
 )
 @click.argument("snapshots", nargs=-1, metavar="SNAP...")
-def rm_command(context: Context, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]) -> None:
+def rm_command(
+    context: CommandContext, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]
+) -> None:
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, or latest:JOB.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
@@ -41,12 +43,12 @@ def rm_command(context: Context, force: bool, jobs: tuple[str, ...], snapshots: 
 
         remove_jobs(context, jobs)
         return
-    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
     from cw_snapshot.storage.catalog.pins import list_pins, unpin
 
     repository = context.repository()
     names: list[str] = []
-    drafts = Drafts(context.settings)
+    drafts = CachedSnapshots(context.settings)
     found = {}
     for token in snapshots:
         try:
@@ -77,7 +79,7 @@ def rm_command(context: Context, force: bool, jobs: tuple[str, ...], snapshots: 
     context.emit("rm", {"deleted": names}, lambda: click.echo("\n".join(f"deleted {n}" for n in names)))
 
 
-def _is_job(context: Context, name: str) -> bool:
+def _is_job(context: CommandContext, name: str) -> bool:
     with suppress(CwError):
         return bool(context.store().knows(name) or context.store().cluster.find(name))
     return False

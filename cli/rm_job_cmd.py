@@ -7,7 +7,7 @@ from functools import partial
 
 import click
 
-from cw_snapshot.cli.base.command import Context, note
+from cw_snapshot.cli.base.command import CommandContext, note
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import removal
@@ -16,10 +16,10 @@ from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError
 
 
-def remove_jobs(context: Context, jobs: Sequence[str]) -> None:
-    store, state, uid = context.store(), context.settings.state_dir, caller_context.ordinary_user()
+def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
+    store, state, uid = context.store(), context.settings.state_dir, caller_context.ordinary_uid()
     for job in jobs:
-        here = removal.holders(state, job, uid)
+        here = removal.stores_with_job(state, job, uid)
         if not (here or store.cluster.find(job)):
             raise JobNotFoundError(job=job)
         if any(one.find(job).runs for one in here):
@@ -39,13 +39,13 @@ def remove_jobs(context: Context, jobs: Sequence[str]) -> None:
     context.emit("rm", {"deleted": [], "jobs": removed}, lambda: click.echo(text))
 
 
-def _remove_from_nodes(context: Context, job: str) -> None:
+def _remove_from_nodes(context: CommandContext, job: str) -> None:
     """Every node is asked, since earlier incarnations ran elsewhere. Our record goes last."""
     from cw_snapshot.coordinator.cluster.agents import answers_of, ask_all
     from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
 
     jobs, cluster = context.store().cluster, context.cluster()
-    with jobs.returning(job), jobs.alone(job):
+    with jobs.restart_lock(job), jobs.lock(job):
         if (known := jobs.find(job)) is None:
             raise BusyError(job=job)
         try:

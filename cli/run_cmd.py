@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.start_options import start_options, tell_findings, tell_start
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobState
@@ -43,7 +43,7 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @click.option("--wait", "wait_for_end", is_flag=True, help="Wait for the job; exit with its status.")
 def run_command(
-    context: Context,
+    context: CommandContext,
     request: StartRequest,
     nodes: list[str] | None,
     interface: str | None,
@@ -63,7 +63,7 @@ def run_command(
     store = context.store()
     request = replace(request, allow_io_uring=allow_io_uring)
     environment = caller_environment()
-    tell_start(request, on_nodes=nodes is not None)
+    print_start_notes(request, on_nodes=nodes is not None)
     if nodes is not None:
         store.refuse_if_running(request.job)
         return _on_nodes(
@@ -74,7 +74,7 @@ def run_command(
     _refuse_if_on_nodes(context, request.job, assume_dead)
     with audit.action(context.settings, "run", job=request.job):
         record = start_job(store, request, environment)
-    tell_findings(record.id, record.start_findings)
+    print_start_findings(record.id, record.start_findings)
     document = {"job": record.id, "incarnation": record.incarnation, "pid": record.init, "log": record.log}
     document["start_findings"] = record.start_findings
     started = f"{record.id} runs below pid {record.init}, log {record.log}"
@@ -90,7 +90,7 @@ def run_command(
     return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0
 
 
-def _refuse_if_on_nodes(context: Context, job: str, assume_dead: tuple[str, ...]) -> None:
+def _refuse_if_on_nodes(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
     known = context.store().cluster.find(job)
     if known is None:
         return
@@ -106,7 +106,7 @@ def _refuse_if_on_nodes(context: Context, job: str, assume_dead: tuple[str, ...]
 
 
 def _on_nodes(
-    context: Context,
+    context: CommandContext,
     request: StartRequest,
     environment: Mapping[str, str],
     nodes: list[str],
@@ -122,7 +122,7 @@ def _on_nodes(
     jobs = context.store().cluster
     with audit.action(context.settings, "run", job=request.job, nodes=nodes):
         job = cluster_jobs.start(cluster, jobs, request, nodes, environment, interface, assume_dead)
-    tell_findings(job.id, job.start_findings)
+    print_start_findings(job.id, job.start_findings)
     document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
     document["start_findings"] = job.start_findings
     context.emit("run", document, lambda: click.echo(f"{job.id} runs on {', '.join(job.nodes)}"))

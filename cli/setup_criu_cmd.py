@@ -6,7 +6,7 @@ import re
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.criu.binary import find_criu, usable_criu
 from cw_snapshot.snapshot.native import bundle_dir
@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.native import bundle_dir
 @click.argument("bundle", required=False, type=click.Path(readable=False))
 @click.option("--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from SHA256SUMS beside it.")
 @click.option("--force", is_flag=True, help="Install it even if there is a criu; ours is then used.")
-def setup_criu_command(context: Context, bundle: str | None, sha256: str | None, force: bool) -> None:
+def setup_criu_command(context: CommandContext, bundle: str | None, sha256: str | None, force: bool) -> None:
     """Install criu from a release's bundle, unless this machine has criu 4.1 or newer with pycriu.
 
     BUNDLE is the path or URL of cw-snapshot-VERSION-linux-ARCH.tar.zst. criu, nft and ip go into this Python

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
-from cw_snapshot.cli.base.tables import cut, printable, size_text
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.tables import printable, size_text, truncate
 from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
@@ -26,7 +26,7 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
         click.echo(f"{indent}{process['pid']} (zombie)")
         return
     words = " ".join(process.get("cmdline", [])) or process.get("comm", "?")
-    words = printable(cut(words, _LONGEST_COMMAND))
+    words = printable(truncate(words, _LONGEST_COMMAND))
     family = process.get("family_bytes", 0)
     shared = f", {size_text(family)} of it shared with its family" if family else ""
     click.echo(
@@ -78,7 +78,7 @@ def _hide_net_key(tree: Mapping[str, Any]) -> None:
 @click.option("--environment", is_flag=True, help="Also show the environment of the job's root process.")
 @click.option("--secrets", is_flag=True, help="Also show values that look secret.")
 @click.argument("snapshot", metavar="SNAP")
-def show_command(context: Context, environment: bool, secrets: bool, snapshot: str) -> None:
+def show_command(context: CommandContext, environment: bool, secrets: bool, snapshot: str) -> None:
     """Show what is in SNAP: processes, memory, files and sockets.
 
     Values that look secret in environments and command lines are hidden.

@@ -9,26 +9,26 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.cli.base.tables import cut, print_table, size_text
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.tables import print_table, size_text, truncate
 from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,
     RUNNING,
-    by_age,
-    is_part,
+    is_node_part,
+    operations_by_age,
     summary,
 )
-from cw_snapshot.coordinator.records.requester import who_text
+from cw_snapshot.coordinator.records.requester import format_requester
 
 _RECENT = 10
 """How many finished operations to show without --all."""
 _LONGEST_NODES = 24
 _HEADS = ("OPERATION", "JOB", "NODES", "STATE", "PHASE", "DONE", "BEGUN", "TOOK", "BY", "WHAT CAME OF IT")
-Summary = Mapping[str, Any]
+OperationRow = Mapping[str, Any]
 
 
-def shown(operations: Sequence[Summary], *, everything: bool) -> list[Summary]:
+def shown(operations: Sequence[OperationRow], *, everything: bool) -> list[OperationRow]:
     """The running operations and the newest finished ones.
 
     :param operations: oldest first.
@@ -62,12 +62,12 @@ def done_text(progress: Mapping[str, Mapping[str, int]]) -> str:
     return f"{sum(node['done_bytes'] for node in progress.values()) / total:.0%} of {size_text(total)}"
 
 
-def _state(operation: Summary) -> str:
+def _state(operation: OperationRow) -> str:
     code = operation["exit_code"]
     return f"{operation['standing']} ({code})" if code else str(operation["standing"])
 
 
-def _result(operation: Summary) -> str:
+def _result(operation: OperationRow) -> str:
     if (kept := operation.get("recoverable")) and not operation["snapshot"]:
         why = str(operation["message"] or "").split()
         return " ".join([f"{kept['snapshot']} became recoverable.", *why])
@@ -76,35 +76,35 @@ def _result(operation: Summary) -> str:
     return str(operation["snapshot"] or "-") if operation["standing"] == "ok" else "-"
 
 
-def _row(operation: Summary, now: datetime) -> tuple[str, ...]:
+def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
     died = operation["standing"] == DIED
     return (
         operation["id"],
         operation["job"] or "-",
-        cut(",".join(operation["nodes"]), _LONGEST_NODES) or "-",
+        truncate(",".join(operation["nodes"]), _LONGEST_NODES) or "-",
         _state(operation),
         operation["phase"] or "-",
         done_text(operation["progress"]),
         operation["begun"] or "-",
         "-" if died else took_text(operation["begun"], operation["ended"], now),
-        who_text(operation["who"]),
+        format_requester(operation["who"]),
         _result(operation),
     )
 
 
-def _of_nodes(operation: Summary) -> str:
+def _of_nodes(operation: OperationRow) -> str:
     each = (f"{node} {done_text({node: done})}" for node, done in operation["progress"].items())
     return f"{operation['id']}: {', '.join(each)}"
 
 
-def _found(state_dir: Path, job: str | None) -> list[Summary]:
+def _found(state_dir: Path, job: str | None) -> list[OperationRow]:
     """The operations, oldest first. A node's part appears only if the main record is missing."""
-    folders = by_age(state_dir)
+    folders = operations_by_age(state_dir)
     names = {folder.name for folder in folders}
     found = [
         summary(folder)
         for folder in folders
-        if not is_part(folder.name) or folder.name.partition(".")[0] not in names
+        if not is_node_part(folder.name) or folder.name.partition(".")[0] not in names
     ]
     return [operation for operation in found if job is None or operation["job"] == job]
 
@@ -113,7 +113,7 @@ def _found(state_dir: Path, job: str | None) -> list[Summary]:
 @settings_options()
 @click.option("--all", "-a", "everything", is_flag=True, help="Show all records, not only the newest.")
 @click.argument("job", required=False)
-def status_command(context: Context, job: str | None, everything: bool) -> None:
+def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
     """List all takes and restores, or only those of JOB. Running ones show their phase and progress, recent
     ones their outcome.
 

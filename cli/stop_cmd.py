@@ -6,13 +6,13 @@ from datetime import timedelta
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import to_json
 from cw_snapshot.coordinator.records.jobs.termination import stop
-from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -37,7 +37,7 @@ from cw_snapshot.errors import ExitCode, UsageError
     help="Assume that the job is not running on this unreachable node; may be repeated.",
 )
 @click.argument("job")
-def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ...], job: str) -> None:
+def stop_command(context: CommandContext, grace: str | None, assume_dead: tuple[str, ...], job: str) -> None:
     """Stop JOB: SIGTERM to its root, SIGKILL when it has not ended within the grace time."""
     try:
         limit = deadlines.STOP_GRACE if grace is None else parse_duration(grace)
@@ -48,23 +48,23 @@ def stop_command(context: Context, grace: str | None, assume_dead: tuple[str, ..
         _stop(context, job, limit, assume_dead)
 
 
-def _stop(context: Context, job: str, limit: timedelta, assume_dead: tuple[str, ...]) -> None:
+def _stop(context: CommandContext, job: str, limit: timedelta, assume_dead: tuple[str, ...]) -> None:
     store = context.store()
     if (operation := running_restore(context.settings.state_dir, job)) is not None:
-        raise JobIsRestoredError(job=job, operation=operation)
+        raise JobBeingRestoredError(job=job, operation=operation)
     known = store.on_nodes(job)
-    search = context.settings.cluster is not None and caller_context.ordinary_user() is None
+    search = context.settings.cluster is not None and caller_context.ordinary_uid() is None
     if known is not None or (search and not store.knows(job)):
-        from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
+        from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
         from cw_snapshot.coordinator.cluster.jobs import end
 
         if known is not None:
-            known = store.cluster.keep_down(known)
+            known = store.cluster.mark_stop_requested(known)
         trees = end(job, known.nodes if known else [], context.cluster(), limit, assume_dead)
         if known is not None:
-            store.cluster.note_stop(known)
+            store.cluster.mark_stopped(known)
         if trees or known is not None:
-            Drafts(context.settings, job).job_stopped()
+            CachedSnapshots(context.settings, job).job_stopped()
             nodes = [node for node, _ in trees]
             document = {"job": job, "nodes": nodes, "exit_codes": [facts.exit_code for _, facts in trees]}
             on = ", ".join(dict.fromkeys(nodes)) or "nodes that are assumed dead"

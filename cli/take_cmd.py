@@ -8,19 +8,20 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import (
-    Context,
+    CommandContext,
     command,
-    importing,
+    heavy_imports,
     note,
     settings_options,
-    warn_of_conditions,
+    warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.notice_options import notice_of, notice_options
-from cw_snapshot.cli.base.progress import Display
+from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.take_output import print_plan, print_report, seconds_text
-from cw_snapshot.coordinator.records.jobs.local import JobNotRunningError, JobState
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.findings import label, together
+from cw_snapshot.snapshot.findings import label, merge_similar
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import TakeReport
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def _warn(report: TakeReport) -> None:
-    for finding in together(report.findings):
+    for finding in merge_similar(report.findings):
         note(f"{label(finding)}: {finding}")
     for remark in report.notes:
         note(f"WARNING: {remark}")
@@ -88,7 +89,7 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 )
 @click.argument("job", required=False)
 def take_command(
-    context: Context,
+    context: CommandContext,
     pid: int | None,
     container: str | None,
     pod: str | None,
@@ -117,9 +118,9 @@ def take_command(
     cw-snapshot take --container trainer
     cw-snapshot take llama --on-signal USR1 --grace 60s --stop
     """
-    with importing():
+    with heavy_imports():
         from cw_snapshot.coordinator.node.jobs.containers import job_in
-        from cw_snapshot.coordinator.operations.executor_choice import site_of
+        from cw_snapshot.coordinator.operations.executor_choice import executor_for
         from cw_snapshot.coordinator.operations.requests import TakeRequest
         from cw_snapshot.coordinator.operations.take import plan_take, take
         from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
@@ -143,19 +144,19 @@ def take_command(
     request = TakeRequest(
         job or f"pid-{pid}", pid or 0, stop=stop_job, name=name, force=force, collapse=collapse, gpu=gpu
     )
-    site = site_of(request, store, context.settings)
+    site = executor_for(request, store, context.settings)
     if plan:
         planned = plan_take(request, site)
         context.answer("take-plan", planned.to_json(), lambda: print_plan(planned))
         return int(ExitCode.REFUSED) if planned.refused(force=force) else 0
     repository = context.repository()
-    warn_of_conditions(repository)
-    if notice and not notice.wait(site.watch(request), partial(site.expected_durable, request)):
+    warn_if_no_conditional_writes(repository)
+    if notice and not notice.wait(site.running_check(request), partial(site.expected_durable, request)):
         raise JobNotRunningError(job=request.job, state="it ended before the notice came")
-    with Display() as display:
+    with TerminalProgress() as display:
         taking = partial(take, request, site, repository, display)
-        report = notice.insist(taking) if notice else taking()
+        report = notice.retry_take(taking) if notice else taking()
     _warn(report)
     context.emit("take", report.to_json(), lambda: print_report(report))
-    context.hand_over(report)
+    context.set_api_result(report)
     return 0

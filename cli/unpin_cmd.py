@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
@@ -12,7 +12,7 @@ from cw_snapshot.errors import ExitCode
 @command("unpin", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository")
 @click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")
-def unpin_command(context: Context, snapshots: tuple[str, ...]) -> None:
+def unpin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
     """Unpin snapshots. It is not an error if a snapshot is not pinned.
 
     SNAP is an id, a unique prefix of one, a name, or latest:JOB.

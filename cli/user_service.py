@@ -24,11 +24,11 @@ from cw_snapshot.cli import main as command_line
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.cli.base import user_limits
 from cw_snapshot.cli.base.command import report_error, wants_json
-from cw_snapshot.cli.base.user_rules import OnlyForRootError, Request, check
+from cw_snapshot.cli.base.user_rules import OnlyForRootError, UserRequest, check
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import caller_confinement, local_socket
 from cw_snapshot.coordinator.records import audit, requester
-from cw_snapshot.coordinator.records.jobs.ids import prefixes
+from cw_snapshot.coordinator.records.jobs.ids import id_prefixes
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.shares import connections, running_jobs
@@ -57,14 +57,14 @@ def offer(path: Path, settings: Settings, config: Path | None) -> None:
     local_socket.serve(path, __name__, environment, user_limits.limits(settings))
 
 
-def _receive(connection: socket.socket) -> Request:
+def _receive(connection: socket.socket) -> UserRequest:
     data, deadline = bytearray(), time.monotonic() + connections.REQUEST_SECONDS
     with suppress(TimeoutError):
         while (left := deadline - time.monotonic()) > 0:
             connection.settimeout(left)
             packet = connection.recv(packets.PACKET + 1)
             if packet == packets.GO:
-                return Request.parse(bytes(data))
+                return UserRequest.parse(bytes(data))
             if packet[:1] != packets.REQUEST or not packet[1:]:
                 raise UsageError(what="the request to the agent is incomplete")
             data += packet[1:]
@@ -73,14 +73,14 @@ def _receive(connection: socket.socket) -> Request:
                     what="the command line and environment are past the limit on the size of a user's "
                     f"request, {user_limits.LARGEST_REQUEST >> 20} MiB; pass large values in files"
                 )
-    raise connections.too_late()
+    raise connections.request_timeout_error()
 
 
-def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> None:
+def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settings) -> None:
     """Check a request, and make this process ready to run it."""
-    caller_confinement.refuse_strangers(peer)
-    values = check(command_line.main, request.words, prefixes(peer.uid), nodes=settings.user_nodes)
-    connections.claim(user_limits.kind_of(request.words[0], values))
+    caller_confinement.refuse_non_local_user(peer)
+    values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
+    connections.claim_slot(user_limits.kind_of(request.words[0], values))
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
             "/"
@@ -93,17 +93,19 @@ def _admit(peer: local_socket.Peer, request: Request, settings: Settings) -> Non
     if command in ("run", "restore"):
         caller_confinement.refuse_sandbox(peer)
         if not values.get("nodes"):  # each of those counts for itself
-            running_jobs.refuse_one_more(settings, of_uid(peer.uid))
+            running_jobs.check_job_limit(settings, of_uid(peer.uid))
     if command in ("run", "restore", "logs"):  # a log is as large as its job likes
         caller_confinement.join_cgroups(peer)
     folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
-    caller_context.surroundings = caller_confinement.surroundings_of(peer, folder, request.environment)
+    caller_context.current = caller_confinement.caller_context_of(peer, folder, request.environment)
 
 
-def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Settings, results: int) -> int:
+def _run(
+    asked: tuple[local_socket.SocketPeer, UserRequest] | Exception, settings: Settings, results: int
+) -> int:
     """In the child: run the command, or say why not."""
     # Only the client knows whether an unread request had --json; it prints the result then.
-    request = Request(["connect"], {}, wants_result=True) if isinstance(asked, Exception) else asked[1]
+    request = UserRequest(["connect"], {}, wants_result=True) if isinstance(asked, Exception) else asked[1]
 
     def conclude(result: object, *, denied: bool = False) -> None:
         # To its user, what is another's is just not found.
@@ -126,7 +128,7 @@ def _run(asked: tuple[local_socket.Peer, Request] | Exception, settings: Setting
     return command_line.run(conclude)
 
 
-class Relay:
+class OutputRelay:
     """Carries a command's output to its client, and the client's interrupt or end to the command.
 
     :param pipes: the kind of packet for each descriptor.
@@ -152,7 +154,7 @@ class Relay:
             if not self._gone:  # we never read from it again, so a flood costs nothing
                 hear = 0 if self._interrupted else select.POLLIN
                 waiting.register(client, hear | (select.POLLOUT if self._unsent else 0))
-            ready = dict(waiting.poll(self._patience_ms() if self._may_wait else None))
+            ready = dict(waiting.poll(self._timeout_ms() if self._may_wait else None))
             if ended in ready:
                 os.close(ended)
                 return os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
@@ -178,22 +180,22 @@ class Relay:
         waiting.register(self._client, select.POLLOUT)
         self._send()
         while self._unsent:
-            waiting.poll(self._patience_ms())
+            waiting.poll(self._timeout_ms())
             self._send()
             self._give_up_if_stalled()
         if self._stalled:
-            self._tell_why(last)
+            self._report_stall(last)
 
-    def _patience_ms(self) -> float | None:
+    def _timeout_ms(self) -> float | None:
         left = self._fetched + user_limits.UNREAD_SECONDS - time.monotonic()
         return max(0.0, left) * 1000 if self._unsent else None
 
     def _give_up_if_stalled(self) -> None:
-        if self._patience_ms() == 0:
+        if self._timeout_ms() == 0:
             self._gone = self._stalled = True
             self._send()
 
-    def _tell_why(self, status: bytes) -> None:
+    def _report_stall(self, status: bytes) -> None:
         """For a client that reads again later. A command that changed something keeps its status."""
         allowed, fix = f"{user_limits.UNREAD_SECONDS:g} s", "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
@@ -235,7 +237,7 @@ def main() -> int:
     logging.basicConfig(stream=os.fdopen(os.dup(2), "w"), format="%(message)s")
     pid, uid, _ = local_socket.credentials(connection)
     requester.act_for({"uid": uid, "via": caller_context.SOCKET, "pid": pid, **requester.login_of(pid)})
-    asked: tuple[local_socket.Peer, Request] | Exception
+    asked: tuple[local_socket.SocketPeer, UserRequest] | Exception
     try:
         asked = local_socket.peer_of(connection), _receive(connection)
     except (CwError, OSError) as error:
@@ -253,7 +255,7 @@ def main() -> int:
         os.dup2(pipes[packets.STDERR][1], 2)
         return _run(asked, settings, pipes[packets.RESULT][1])
     may_wait = isinstance(asked, tuple) and asked[1].words[0] not in packets.CHANGING
-    relay = Relay(connection, child, {ends[0]: kind for kind, ends in pipes.items()}, may_wait=may_wait)
+    relay = OutputRelay(connection, child, {ends[0]: kind for kind, ends in pipes.items()}, may_wait=may_wait)
     status = relay.until_end()
     relay.finish(ExitCode.ABORTED if status == -signal.SIGINT else status if status >= 0 else 128 - status)
     return 0

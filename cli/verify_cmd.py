@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -37,7 +37,7 @@ def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> fl
     return share
 
 
-def any_seed() -> int:
+def random_seed() -> int:
     """A new seed each time, so that nightly samples eventually cover everything."""
     return secrets.randbits(32)
 
@@ -96,13 +96,13 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
     "relying on the damaged packs.",
 )
 @click.argument("snapshot", metavar="SNAP")
-def verify_command(context: Context, sample: str, seed: int | None, mark: bool, snapshot: str) -> int:
+def verify_command(context: CommandContext, sample: str, seed: int | None, mark: bool, snapshot: str) -> int:
     """Check that SNAP is complete and that its chunks match their hashes.
 
     Lists every problem. A restore always verifies what it reads.
     """
-    from cw_snapshot.coordinator.cluster.cached_snapshots import Drafts
-    from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad, unmark
+    from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
+    from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs, unmark_bad
     from cw_snapshot.storage.maintenance.verify import verify_snapshot
 
     repository = context.repository()
@@ -111,16 +111,16 @@ def verify_command(context: Context, sample: str, seed: int | None, mark: bool, 
         repository.find(snapshot),
         threads=context.settings.threads,
         share=parse_share(sample),
-        seed=any_seed() if seed is None else seed,
+        seed=random_seed() if seed is None else seed,
     )
     if mark:
         with audit.on_repository(context.settings, "mark", repository, result.ref):
-            distrust_packs(repository, result.problems)
+            quarantine_packs(repository, result.problems)
             if result.lost:
                 mark_bad(repository, result.ref)
-                Drafts(context.settings, result.ref.job).forget(repository, [result.ref])
+                CachedSnapshots(context.settings, result.ref.job).forget(repository, [result.ref])
             elif not result.harmed and result.chunks_read == result.chunks:
-                unmark(repository, result.ref)
+                unmark_bad(repository, result.ref)
     document = {
         "job": result.ref.job,
         "snapshot": result.ref.snapshot,

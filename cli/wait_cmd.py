@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import click
 
-from cw_snapshot.cli.base.command import Context, command, note, settings_options
-from cw_snapshot.coordinator.records.jobs.local import BadIdentityError, JobNotFoundError, JobState, to_json
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError, JobState, to_json
 from cw_snapshot.coordinator.records.jobs.termination import wait
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
 from cw_snapshot.coordinator.records.operations import abort
@@ -39,7 +39,7 @@ class NothingToWaitForError(CwError):
 )
 @settings_options()
 @click.argument("what", metavar="JOB|OP")
-def wait_command(context: Context, what: str) -> int:
+def wait_command(context: CommandContext, what: str) -> int:
     """Wait until a job or an operation has ended.
 
     For a job, exit with its status, or 128 + N if signal N killed it. On several nodes, the highest status
@@ -49,7 +49,7 @@ def wait_command(context: Context, what: str) -> int:
     `latest`, or `latest:JOB`. A name that is both means the job.
     """
     store = context.store()
-    with suppress(JobNotFoundError, BadIdentityError):
+    with suppress(JobNotFoundError, InvalidNameError):
         known = store.on_nodes(what)
         if known is not None:
             from cw_snapshot.coordinator.cluster import wait as cluster_wait
@@ -63,7 +63,7 @@ def wait_command(context: Context, what: str) -> int:
     return _operation(context, what)
 
 
-def _operation(context: Context, wanted: str) -> int:
+def _operation(context: CommandContext, wanted: str) -> int:
     try:
         folder = find_operation(context.settings.state_dir, wanted)
     except OperationNotFoundError as error:
@@ -75,5 +75,5 @@ def _operation(context: Context, wanted: str) -> int:
         "operation": folder.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "message")},
     }
-    context.emit("wait-operation", document, lambda: note(f"{folder.name}: {abort.ended_in(record)}"))
+    context.emit("wait-operation", document, lambda: note(f"{folder.name}: {abort.describe_outcome(record)}"))
     return int(record.get("exit_code") or 0)

@@ -7,31 +7,31 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tuning.inherited import Inherited
+    from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 SOCKET = "socket"
 """The way in of ordinary users."""
 
-caller: dict[str, Any] = {}
+identity: dict[str, Any] = {}
 """See :func:`cw_snapshot.coordinator.records.requester.act_for`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class CallerContext:
     """What a job takes from the ordinary user who starts it, and not from this process."""
 
     pid: int
     folder: int
     """Descriptor of the working directory."""
     environment: Mapping[str, str]
-    inherited: Inherited
+    inherited: InheritedSettings
     gid: int
     groups: tuple[int, ...]
 
 
-surroundings: Surroundings | None = None
+current: CallerContext | None = None
 
 
-def ordinary_user(who: Mapping[str, Any] = caller) -> int | None:
+def ordinary_uid(who: Mapping[str, Any] = identity) -> int | None:
     """The uid of a caller who may only touch what is that uid's; None for one with root's rights."""
     return int(who["uid"]) if who.get("via") == SOCKET else None

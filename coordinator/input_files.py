@@ -13,15 +13,15 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-DEEPEST = 32
+MAX_DEPTH = 32
 """Levels of lists and mappings, in YAML and in JSON."""
-TOO_DEEP = f"has more than {DEEPEST} levels, the limit on nesting"
-MOST_LISTED = 50
+TOO_DEEP = f"has more than {MAX_DEPTH} levels, the limit on nesting"
+MAX_LISTED_ERRORS = 50
 """Mistakes in one message."""
 
 
 @dataclass(frozen=True, slots=True)
-class InputFile:
+class InputFileKind:
     """A kind of file."""
 
     name: str
@@ -31,9 +31,9 @@ class InputFile:
     def read(self, path: Path) -> bytes:
         """:raises OSError: it can't be read, or is too large."""
         with path.open("rb") as file:
-            return self.checked(file.read(self.largest + 1))
+            return self.check_size(file.read(self.largest + 1))
 
-    def checked(self, data: bytes) -> bytes:
+    def check_size(self, data: bytes) -> bytes:
         """:raises OSError: it is too large."""
         if len(data) > self.largest:
             size = f"{self.largest >> 10} KiB" if self.largest % (1 << 20) else f"{self.largest >> 20} MiB"
@@ -41,11 +41,11 @@ class InputFile:
         return data
 
 
-SETTINGS = InputFile("a settings file", 1 << 20)
-POLICY = InputFile("a policy file", 1 << 20)
-CLUSTER = InputFile("a cluster file", 4 << 20)
-KEY = InputFile("a key, passphrase or certificate file", 1 << 20)
-GOODPUT = InputFile("a file of goodput inputs", 16 << 10)
+SETTINGS = InputFileKind("a settings file", 1 << 20)
+POLICY = InputFileKind("a policy file", 1 << 20)
+CLUSTER = InputFileKind("a cluster file", 4 << 20)
+KEY = InputFileKind("a key, passphrase or certificate file", 1 << 20)
+GOODPUT = InputFileKind("a file of goodput inputs", 16 << 10)
 
 
 def read_cluster_file(path: Path) -> Any:
@@ -59,18 +59,18 @@ def read_cluster_file(path: Path) -> Any:
     except RecursionError:
         raise ValueError(TOO_DEEP) from None
     level = [document]
-    for _ in range(DEEPEST):
-        level = [inner for value in level for inner in _inside(value)]
+    for _ in range(MAX_DEPTH):
+        level = [inner for value in level for inner in _children(value)]
     if any(isinstance(value, dict | list) for value in level):
         raise ValueError(TOO_DEEP)
     return document
 
 
-def _inside(value: object) -> Iterable[Any]:
+def _children(value: object) -> Iterable[Any]:
     return value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
 
 
-def first_mistakes(mistakes: Iterable[str]) -> list[str]:
+def first_errors(mistakes: Iterable[str]) -> list[str]:
     """As many as anybody reads. The others are not even worked out, if `mistakes` is lazy."""
-    found = list(islice(mistakes, MOST_LISTED + 1))
-    return found if len(found) <= MOST_LISTED else [*found[:MOST_LISTED], "and more"]
+    found = list(islice(mistakes, MAX_LISTED_ERRORS + 1))
+    return found if len(found) <= MAX_LISTED_ERRORS else [*found[:MAX_LISTED_ERRORS], "and more"]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cw_snapshot.snapshot.files.container.changes_format import streams_of
-from cw_snapshot.snapshot.files.container.standby_libraries import carried_builds
+from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
 from cw_snapshot.snapshot.libraries.take import KEY as LIBRARY_COPIES
 from cw_snapshot.snapshot.metadata.describe import CONTAINER_SCHEMA, SCHEMA
-from cw_snapshot.snapshot.metadata.schema import fault_in
+from cw_snapshot.snapshot.metadata.schema import find_problem
 from cw_snapshot.storage.backends.layout import manifest_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
@@ -26,13 +26,13 @@ def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | N
     name, schema = manifest_name(ref.digest), str(reader.metadata.get("schema"))
     if schema not in (SCHEMA, CONTAINER_SCHEMA):
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-    if fault := fault_in(reader.metadata):
+    if fault := find_problem(reader.metadata):
         if fault.unknown:
             raise UnsupportedFormatError(name=name, found=f"{schema} with {fault.what}", supported=SCHEMA)
         raise ManifestDamagedError(name=name, what=fault.what)
     files = {name for name, stream in reader.streams.items() if stream.size is not None}
     carried = {file.get("carried", "") for file in reader.metadata["files"]} - {""}
-    carried |= {build.stream(file) for build in carried_builds(reader.metadata) for file in build.sizes}
+    carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
     carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):
         raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")

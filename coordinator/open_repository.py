@@ -15,9 +15,9 @@ from cw_snapshot.coordinator.settings import CONFIG_FILE, Settings
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.encryption.keys import LEAST_KEY_FILE, KeyFile, Passphrase, WrappingSecret
+from cw_snapshot.storage.encryption.keys import MIN_KEY_FILE_SIZE, KeyFile, Passphrase, WrappingSecret
 
-VARIABLE = "CW_SNAPSHOT_PASSPHRASE"
+PASSPHRASE_VARIABLE = "CW_SNAPSHOT_PASSPHRASE"  # noqa: S105 (the name of a variable)
 """Holds a passphrase itself."""
 
 
@@ -38,7 +38,7 @@ def read_passphrase(path: Path) -> Passphrase:
 
 def read_key_file(path: Path) -> KeyFile:
     """The key in a file, whatever its form, without the trailing newline."""
-    return KeyFile(_read(path, "key", least=LEAST_KEY_FILE), str(path))
+    return KeyFile(_read(path, "key", least=MIN_KEY_FILE_SIZE), str(path))
 
 
 def _read(path: Path, kind: str, *, least: int) -> bytes:
@@ -53,15 +53,15 @@ def _read(path: Path, kind: str, *, least: int) -> bytes:
     return data.rstrip(b"\r\n")
 
 
-def given_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
+def configured_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
     """The keys that the user supplied for an encrypted repository."""
     keys: list[WrappingSecret] = []
     if settings.key_file is not None:
         keys.append(read_key_file(settings.key_file))
     if settings.passphrase_file is not None:
         keys.append(read_passphrase(settings.passphrase_file))
-    if text := environment.get(VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
-        keys.append(Passphrase(os.fsencode(text), VARIABLE))
+    if text := environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
+        keys.append(Passphrase(os.fsencode(text), PASSPHRASE_VARIABLE))
     return keys
 
 
@@ -85,4 +85,4 @@ def open_repository(settings: Settings, asked: Sequence[Passphrase] = ()) -> Rep
 
     :param asked: passphrases entered at the prompt.
     """
-    return Repository.open(repository_url(settings), [*given_keys(settings), *asked])
+    return Repository.open(repository_url(settings), [*configured_keys(settings), *asked])

@@ -15,7 +15,7 @@ HIDDEN = "<redacted>"
 
 _NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH|COOKIE|SESSION|PRIVATE|SIGNATURE|WEBHOOK"
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
-_LEAST_KNOWN = 8
+_MIN_KNOWN_LENGTH = 8
 """The minimum length of a value to hide everywhere: shorter ones ("false", "1") occur in any text."""
 
 _URL_PATH = "path of a URL"
@@ -86,7 +86,7 @@ def is_secret_name(name: str) -> bool:
 
 
 class Redactor:
-    """Hides secrets, counts them, and remembers them for :meth:`everywhere`."""
+    """Hides secrets, counts them, and remembers them for :meth:`hide_known_secrets`."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -103,7 +103,7 @@ class Redactor:
         self.counts[kind] += 1
         # Don't hide files elsewhere, whatever their variable is called, nor the plain words of a URL.
         plain = value.startswith("/") or (kind == _URL_PATH and not re.search("[0-9A-Z]", value))
-        if len(value) >= _LEAST_KNOWN and not plain and HIDDEN not in value:
+        if len(value) >= _MIN_KNOWN_LENGTH and not plain and HIDDEN not in value:
             self._known.add(value)
         return HIDDEN
 
@@ -164,7 +164,7 @@ class Redactor:
                 return self.environment(value)
         return self.document(value)
 
-    def everywhere(self, value: Any) -> Any:
+    def hide_known_secrets(self, value: Any) -> Any:
         """Hide the values that were found secret so far, in a text or a document."""
         known = sorted(self._known, key=len, reverse=True)
         if not known:

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 
 from cw_snapshot.errors import CwError, ExitCode
 
-_LEAST_DESCRIPTORS = 1024
+_MIN_DESCRIPTORS = 1024
 _callers_soft: int | None = None
 """The caller's soft descriptor limit, saved when we raise it."""
 _callers_core: int | None = None
@@ -83,8 +83,8 @@ def refuse_low_limits() -> None:
     """:raises LimitsTooLowError: a take or restore might fail partway through."""
     low = []
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard < _LEAST_DESCRIPTORS:
-        low.append(f"open files (RLIMIT_NOFILE): {hard}; at least {_LEAST_DESCRIPTORS} are needed")
+    if hard < _MIN_DESCRIPTORS:
+        low.append(f"open files (RLIMIT_NOFILE): {hard}; at least {_MIN_DESCRIPTORS} are needed")
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     size, _ = resource.getrlimit(resource.RLIMIT_FSIZE)

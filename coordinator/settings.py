@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.input_files import SETTINGS, first_mistakes
+from cw_snapshot.coordinator.input_files import SETTINGS, first_errors
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 CONFIG_FILE = Path("/etc/cw-snapshot/config.yaml")
 USER_SOCKET = Path("/run/cw-snapshot/agent.sock")
 _PREFIX = "CW_SNAPSHOT_"
-_MOST_THREADS = 1024
-_MOST_KEPT = 1_000_000
+_MAX_THREADS = 1024
+_MAX_COUNT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
 """Also accepts YAML's number forms: 1_800, 1.8e+3."""
@@ -59,14 +59,16 @@ def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
     """
     match = _DURATION.fullmatch(str(text).strip())
     if not match:
-        raise ValueError(f"{text!r} is not a duration such as 500ms, 5s or 2m{_meant(str(text).strip())}")
+        raise ValueError(
+            f"{text!r} is not a duration such as 500ms, 5s or 2m{_suggest_duration(str(text).strip())}"
+        )
     seconds = float(match.group(1)) * _UNIT_SECONDS[match.group(2)]
     if seconds > longest.total_seconds():
         raise ValueError(f"{text!r} is longer than {longest.days} days")
     return timedelta(seconds=seconds)
 
 
-def _meant(text: str) -> str:
+def _suggest_duration(text: str) -> str:
     """Suggest how to write what looks like a multi-part duration; empty for anything else."""
     if clock := re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text):
         first, second, third = (int(part or 0) for part in clock.groups())
@@ -290,7 +292,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "max_pause": parse_duration,
     "carry_size": parse_size,
     "nccl_timeout": parse_duration,
-    "threads": partial(_parse_number, _MOST_THREADS),
+    "threads": partial(_parse_number, _MAX_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,
     "library_copies": parse_size,
@@ -299,15 +301,15 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "trust": _parse_switch,
     "trusted_owners": _parse_owners,
     "strict_start": _parse_switch,
-    "keep_operations": partial(_parse_number, _MOST_KEPT),
+    "keep_operations": partial(_parse_number, _MAX_COUNT),
     "keep_operations_for": parse_duration,
     "keep_ended_jobs_for": parse_age,
     "criu_log_level": _parse_log_level,
     "pass_env": parse_variables,
     "socket": _absolute,
     "user_nodes": _parse_switch,
-    "user_jobs": partial(_parse_number, _MOST_KEPT),
-    "user_requests": partial(_parse_number, _MOST_KEPT),
+    "user_jobs": partial(_parse_number, _MAX_COUNT),
+    "user_requests": partial(_parse_number, _MAX_COUNT),
     "ask_slurm": _parse_switch,
     "spare_timeout": parse_duration,
     "audit_file": _optional_path,
@@ -327,13 +329,13 @@ def load_settings(
         if variable in environment:
             values[known.name] = environment[variable], variable
     values |= {name: (value, _flag(name)) for name, value in overrides.items() if value is not None}
-    return Settings(**_parsed({"audit_socket": ("/dev/log", "the default"), **values}))
+    return Settings(**_parse_all({"audit_socket": ("/dev/log", "the default"), **values}))
 
 
-def stricter(settings: Settings, environment: Mapping[str, str]) -> Settings:
+def with_container_strictness(settings: Settings, environment: Mapping[str, str]) -> Settings:
     """The settings with `strict_start` on, if a container's variables ask; they can't turn it off."""
     variable = f"{_PREFIX}STRICT_START"
-    asked = _parsed({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
+    asked = _parse_all({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
     return replace(settings, strict_start=settings.strict_start or asked)
 
 
@@ -360,7 +362,7 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise SettingsError(evidence=[f"{path}: {why}"]) from error
-    from cw_snapshot.coordinator.strict_yaml import YamlError, lines_of, read_yaml
+    from cw_snapshot.coordinator.strict_yaml import YamlError, key_lines, read_yaml
 
     try:
         root, values = read_yaml(text)
@@ -376,11 +378,11 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
         raise SettingsError(
             evidence=[f"{path}: is not a mapping: each line is NAME: VALUE, with a space after the colon"]
         )
-    lines = lines_of(root)
+    lines = key_lines(root)
     return {str(name): (value, f"{path}:{lines.get(name, 1)}") for name, value in values.items()}
 
 
-def _parsed(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
+def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
     """Parse every value; all mistakes are reported at once, each with its source."""
     found, mistakes = {}, []
     for name, (value, source) in values.items():
@@ -397,5 +399,5 @@ def _parsed(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
         except (TypeError, ValueError) as error:
             mistakes.append(f"{source}: {name}: {error}")
     if mistakes:
-        raise SettingsError(evidence=first_mistakes(mistakes))
+        raise SettingsError(evidence=first_errors(mistakes))
     return found

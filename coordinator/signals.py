@@ -22,7 +22,7 @@ class InterruptedBySignalError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def signal_behind(error: BaseException | None) -> str | None:
+def causing_signal(error: BaseException | None) -> str | None:
     """The name of the signal that led to an error; None if no signal did."""
     while error is not None:
         if isinstance(error, InterruptedBySignalError):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.snapshot.kernel import procfs
 
-JOB = "slurm.job"
+JOB_LABEL = "slurm.job"
 _LABELS = {
     "slurm.partition": "SLURM_JOB_PARTITION",
     "slurm.account": "SLURM_JOB_ACCOUNT",
@@ -23,7 +23,7 @@ _LABELS = {
 LONGEST_VALUE = 256
 """Characters of a partition's, account's or user's name."""
 _NAME, _NUMBER = f".{{1,{LONGEST_VALUE}}}", "[0-9]{1,10}"
-_FORMS = dict.fromkeys(_LABELS.values(), _NAME) | {
+_PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_JOB_ID": f"{_NUMBER}(_{_NUMBER})?",
     "SLURM_ARRAY_JOB_ID": _NUMBER,
     "SLURM_ARRAY_TASK_ID": _NUMBER,
@@ -31,24 +31,24 @@ _FORMS = dict.fromkeys(_LABELS.values(), _NAME) | {
 }
 """What Slurm puts into the variables that we record. A user can put anything there."""
 _ANSWER_SECONDS = 10.0
-_PATIENCE = 0.1
+_REQUERY_FRACTION = 0.1
 """Query an allocation again after this fraction of its remaining time. Its limit may change, but the
 controller of thousands of nodes must not be polled constantly."""
 _SOONEST, _LATEST = 60.0, 3600.0
 
 
-def _has_form(name: str, value: str) -> bool:
-    return bool(re.fullmatch(_FORMS[name], value)) and value.isprintable()
+def _is_well_formed(name: str, value: str) -> bool:
+    return bool(re.fullmatch(_PATTERNS[name], value)) and value.isprintable()
 
 
 def _variable(environment: Mapping[str, str], name: str) -> str | None:
     value = environment.get(name, "")
-    return value if _has_form(name, value) else None
+    return value if _is_well_formed(name, value) else None
 
 
-def odd_variables(environment: Mapping[str, str]) -> list[str]:
+def malformed_variables(environment: Mapping[str, str]) -> list[str]:
     """The variables that are ignored, because Slurm would not set them so."""
-    return [name for name in _FORMS if environment.get(name) and not _variable(environment, name)]
+    return [name for name in _PATTERNS if environment.get(name) and not _variable(environment, name)]
 
 
 def plausible_end(end: object) -> float | None:
@@ -65,24 +65,24 @@ def allocation_end(environment: Mapping[str, str]) -> float | None:
     return float(_variable(environment, "SLURM_JOB_END_TIME") or 0) or None
 
 
-def labels_here(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
+def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
     """Labels for a job started or restored here: the given ones, with this allocation's labels replacing
     those of an earlier one."""
     ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
-    if number := _number(environment):
-        ours[JOB] = number
-    return {key: value for key, value in given.items() if key != JOB and key not in _LABELS} | ours
+    if number := _slurm_job_id(environment):
+        ours[JOB_LABEL] = number
+    return {key: value for key, value in given.items() if key != JOB_LABEL and key not in _LABELS} | ours
 
 
-def _number(environment: Mapping[str, str]) -> str | None:
+def _slurm_job_id(environment: Mapping[str, str]) -> str | None:
     """The id that Slurm's commands use for a job. One task of an array has the number of the whole array
     as its SLURM_JOB_ID: `scontrol requeue` of that would kill all the others."""
     array, task = environment.get("SLURM_ARRAY_JOB_ID"), environment.get("SLURM_ARRAY_TASK_ID")
     number = f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID", "")
-    return number if _has_form("SLURM_JOB_ID", number) else None
+    return number if _is_well_formed("SLURM_JOB_ID", number) else None
 
 
-def started_again(environment: Mapping[str, str]) -> bool:
+def was_requeued(environment: Mapping[str, str]) -> bool:
     """Whether Slurm has started this same job before, which means that its earlier allocation is over."""
     return environment.get("SLURM_RESTART_COUNT", "0") != "0"
 
@@ -93,7 +93,7 @@ def step_daemon(pid: int | None = None) -> int | None:
     It exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and in none
     of the step's process groups, so Slurm finds it only through cgroups (ProctrackType=proctrack/cgroup).
     """
-    pid = pid or (caller_context.surroundings.pid if caller_context.surroundings else os.getpid())
+    pid = pid or (caller_context.current.pid if caller_context.current else os.getpid())
     for ancestor in procfs.ancestors(pid):
         with suppress(procfs.ProcessGoneError):
             if procfs.read_stat(ancestor).comm == "slurmstepd":
@@ -101,7 +101,7 @@ def step_daemon(pid: int | None = None) -> int | None:
     return None
 
 
-def ask_for_end(job: str) -> float | None:
+def query_end_time(job: str) -> float | None:
     """When the allocation of a Slurm job ends.
 
     :return: seconds since 1970, infinite without a time limit; None if Slurm does not answer.
@@ -126,7 +126,7 @@ def ask_for_end(job: str) -> float | None:
 
 def requeue(environment: Mapping[str, str]) -> str | None:
     """Ask Slurm to requeue the batch job we run in; returns the error, if any."""
-    job = _number(environment)
+    job = _slurm_job_id(environment)
     if job is None:
         return "this is not a Slurm job"
     try:
@@ -143,11 +143,11 @@ def requeue(environment: Mapping[str, str]) -> str | None:
     return done.stderr.strip() or None if done.returncode else None
 
 
-class Ends:
+class AllocationEndTimes:
     """The current end times of allocations. Slurm may extend or shorten a limit."""
 
     def __init__(
-        self, ask: Callable[[str], float | None] = ask_for_end, clock: Callable[[], float] = time.time
+        self, ask: Callable[[str], float | None] = query_end_time, clock: Callable[[], float] = time.time
     ) -> None:
         self._ask = ask
         self._clock = clock
@@ -158,14 +158,14 @@ class Ends:
         """When the current minute began, and how long Slurm has kept us waiting in it. That is limited, so
         that the number of jobs does not multiply the delay of a poll."""
 
-    def of(self, labels: Mapping[str, str], told: float | None) -> float | None:
+    def end_time(self, labels: Mapping[str, str], told: float | None) -> float | None:
         """When a job's allocation ends; None if it has no limit or the limit is unknown.
 
         :param labels: the job's labels.
         :param told: the end time known at the job's start; applies until Slurm answers.
         """
-        job = labels.get(JOB, "")
-        if not _has_form("SLURM_JOB_ID", job):
+        job = labels.get(JOB_LABEL, "")
+        if not _is_well_formed("SLURM_JOB_ID", job):
             return told
         now = self._clock()
         if not 0 <= now - self._minute < _SOONEST:
@@ -175,6 +175,6 @@ class Ends:
         if now >= again and self._waited < _ANSWER_SECONDS:
             answer = self._ask(job) or answer
             self._waited += self._clock() - now
-            left = _SOONEST if answer is None else (answer - now) * _PATIENCE
+            left = _SOONEST if answer is None else (answer - now) * _REQUERY_FRACTION
             self._known[job] = now + min(max(left, _SOONEST), _LATEST), answer
         return None if answer == math.inf else answer or told

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 T = TypeVar("T", bound="DataclassInstance")
-_LOOKS, _LOOK_SECONDS = 200, 0.01
+_LOCK_TRIES, _POLL_SECONDS = 200, 0.01
 _TYPES: dict[str, Any] = {
     "str": str,
     "int": int,
@@ -70,7 +70,7 @@ class StateDamagedError(CwError):
     exit_code = ExitCode.INTEGRITY
 
 
-def make_private(folder: Path) -> Path:
+def make_private_dir(folder: Path) -> Path:
     """Create a folder that only root can access."""
     try:
         for parent in reversed(folder.parents):
@@ -156,7 +156,7 @@ def read_typed(path: Path, form: type[T]) -> T | None:
     return record
 
 
-def _holder(fd: int) -> list[str]:
+def _lock_holder(fd: int) -> list[str]:
     """The pid and command line of a file's flock(2) holder, from proc_locks(5); empty if unknown."""
     file = os.fstat(fd)
     wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
@@ -172,26 +172,26 @@ def _holder(fd: int) -> list[str]:
 
 def _lock(fd: int) -> None:
     """Waits only for shared holders, which just look whether the lock is held (`presence.is_held`)."""
-    for _ in range(_LOOKS):
+    for _ in range(_LOCK_TRIES):
         with suppress(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         fcntl.flock(fd, fcntl.LOCK_UN)
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
     raise BlockingIOError
 
 
 @contextmanager
-def exclusive(path: Path, job: str) -> Iterator[None]:
+def job_lock(path: Path, job: str) -> Iterator[None]:
     """Hold a job's lock; fails immediately if it is already held."""
-    make_private(path.parent)
+    make_private_dir(path.parent)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             _lock(fd)
         except BlockingIOError as error:
-            raise BusyError(job=job, evidence=_holder(fd)) from error
+            raise BusyError(job=job, evidence=_lock_holder(fd)) from error
         if not os.fstat(fd).st_nlink:  # `rm --job` had it, and the next command locks a new file
             raise BusyError(job=job)
         yield

@@ -11,10 +11,10 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_way, warn
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_parents, warn_once
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
-_OURS = frozenset(
+_KNOWN_ENTRIES = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
     | {"operations-index.json"}
@@ -30,7 +30,7 @@ def secure_state_dir(path: Path) -> None:
     :raises UntrustedPathError: it is another user's, holds another user's records, or can't be closed.
     """
     try:
-        fd = os.open(check_way(path), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        fd = os.open(check_parents(path), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError:
         return
     try:
@@ -38,7 +38,7 @@ def secure_state_dir(path: Path) -> None:
         if is_foreign(seen) and seen.st_uid != _our_uid_in(fd):
             raise UntrustedPathError(path=path, why=f"this state directory belongs to uid {seen.st_uid}")
         if seen.st_mode & _OPEN:
-            _close(path, fd, seen)
+            _restrict_access(path, fd, seen)
     finally:
         os.close(fd)
 
@@ -50,17 +50,17 @@ def _our_uid_in(folder: int) -> int | None:
     return None
 
 
-def _close(path: Path, fd: int, seen: os.stat_result) -> None:
+def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
     mode, names = stat.S_IMODE(seen.st_mode), set(os.listdir(fd))
     # Somebody may have named /tmp or a project's folder: closing that would lock its users out.
     real = path.resolve()
     volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777
-    others = [name for name in names - _OURS if not fnmatchcase(name, ".*.json.*.tmp")]
+    others = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
     shared = bool(others or (mode & stat.S_ISVTX and not volume))
     if shared and mode & _WRITABLE:
         why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
         raise UntrustedPathError(path=path, why=why)
-    folders = list(_open_folders(path, names & _OURS, seen.st_uid))
+    folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, seen.st_uid))
     if not shared:
         with suppress(OSError):  # a read-only file system, or one without modes
             os.fchmod(fd, 0o700)
@@ -70,17 +70,17 @@ def _close(path: Path, fd: int, seen: os.stat_result) -> None:
         )
     try:
         if folders or mode & _WRITABLE:  # again: something may have slipped in before the door closed
-            for folder in _open_folders(path, set(os.listdir(fd)) & _OURS, seen.st_uid):
+            for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, seen.st_uid):
                 with suppress(OSError):
                     folder.chmod(0o700)
     except UntrustedPathError:
         os.fchmod(fd, mode)  # so that the next command also checks and refuses
         raise
     if mode & _WRITABLE:
-        warn(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")
+        warn_once(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")
 
 
-def _open_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
+def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
     """The folders that others can reach below some names, each before its entries are read.
 
     :raises UntrustedPathError: an entry is another user's.
@@ -94,4 +94,4 @@ def _open_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
                 raise UntrustedPathError(path=path, why=f"uid {seen.st_uid} put it in the state directory")
             if stat.S_ISDIR(seen.st_mode) and seen.st_mode & _OPEN:
                 yield path
-                yield from _open_folders(path, set(os.listdir(path)), owner)
+                yield from _accessible_folders(path, set(os.listdir(path)), owner)

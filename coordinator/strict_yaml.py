@@ -13,19 +13,19 @@ from typing import Any
 
 import yaml
 
-from cw_snapshot.coordinator.input_files import DEEPEST, MOST_LISTED, TOO_DEEP
+from cw_snapshot.coordinator.input_files import MAX_DEPTH, MAX_LISTED_ERRORS, TOO_DEEP
 
-Place = Sequence[int | str]
+KeyPath = Sequence[int | str]
 """Keys and indexes that lead to a value."""
 
-MOST_VALUES = 100_000
-_TOO_MANY = f"has more than {MOST_VALUES:,} values with its aliases, the limit on values in a YAML file"
+MAX_VALUES = 100_000
+_TOO_MANY = f"has more than {MAX_VALUES:,} values with its aliases, the limit on values in a YAML file"
 _CHARACTERS_OF_A_VALUE = 64
 """A longer text counts as several values."""
 _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
-class _Loader(yaml.SafeLoader):
+class _StrictLoader(yaml.SafeLoader):
     """Resolves plain scalars only to None and merge keys, and stops at the limits.
 
     An alias counts as what it stands for: ten lines of them can stand for a billion values.
@@ -41,7 +41,7 @@ class _Loader(yaml.SafeLoader):
         event: yaml.Event = self.peek_event()  # type: ignore[no-untyped-call]
         if isinstance(event, yaml.AliasEvent):
             node = super().compose_node(parent, index)
-            endless = (1, DEEPEST + 1)  # an alias of its own parent
+            endless = (1, MAX_DEPTH + 1)  # an alias of its own parent
             self._count(event, *self._sizes.get(id(node), endless))
             return node
         values, reached, self._reached = self._values, self._reached, self._depth
@@ -57,12 +57,12 @@ class _Loader(yaml.SafeLoader):
     def _count(self, event: yaml.Event, values: int, levels: int) -> None:
         self._values += values
         self._reached = max(self._reached, self._depth + levels)
-        if self._reached > DEEPEST or self._values > MOST_VALUES:
-            what = TOO_DEEP if self._reached > DEEPEST else _TOO_MANY
+        if self._reached > MAX_DEPTH or self._values > MAX_VALUES:
+            what = TOO_DEEP if self._reached > MAX_DEPTH else _TOO_MANY
             raise YamlError([(event.start_mark.line + 1 if event.start_mark else None, (), what)])
 
 
-_Loader.yaml_implicit_resolvers = {
+_StrictLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in resolvers if tag in _KEPT]
     for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
@@ -71,7 +71,7 @@ _Loader.yaml_implicit_resolvers = {
 class YamlError(ValueError):
     """Invalid YAML."""
 
-    def __init__(self, mistakes: Sequence[tuple[int | None, Place, str]]) -> None:
+    def __init__(self, mistakes: Sequence[tuple[int | None, KeyPath, str]]) -> None:
         super().__init__("; ".join(what for _, _, what in mistakes))
         self.mistakes = mistakes
         """The line (from 1), path and description of each error."""
@@ -83,15 +83,17 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     :raises YamlError: lists all errors, or only the first.
     """
     try:
-        loader = _Loader(text)
+        loader = _StrictLoader(text)
         root = loader.get_single_node()
-        repeated = [(line, place, "appears twice") for line, place in islice(_repeated(root), MOST_LISTED)]
+        repeated = [
+            (line, place, "appears twice") for line, place in islice(_duplicate_keys(root), MAX_LISTED_ERRORS)
+        ]
         value = loader.construct_document(root) if root else None
     except YamlError:
         raise
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        raise YamlError([(mark.line + 1 if mark else None, (), _told(error))]) from error
+        raise YamlError([(mark.line + 1 if mark else None, (), _describe_error(error))]) from error
     except ValueError as error:
         raise YamlError([(None, (), str(error))]) from error
     except (LookupError, AttributeError, TypeError) as error:  # PyYAML's, for `!!bool x` and the like
@@ -101,7 +103,7 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     return root, value
 
 
-def lines_of(root: yaml.Node | None) -> dict[str, int]:
+def key_lines(root: yaml.Node | None) -> dict[str, int]:
     """The line of each key of a mapping."""
     pairs = root.value if isinstance(root, yaml.MappingNode) else []
     return {key.value: key.start_mark.line + 1 for key, _ in pairs if isinstance(key, yaml.ScalarNode)}
@@ -116,14 +118,14 @@ _HINTS = (
 )
 
 
-def _told(error: yaml.YAMLError) -> str:
+def _describe_error(error: yaml.YAMLError) -> str:
     problem = str(getattr(error, "problem", None) or error)
     context = str(getattr(error, "context", None) or "")
     hints = [hint for sign, hint in _HINTS if sign in problem or sign in context]
     return f"{problem} ({hints[0]})" if hints else problem
 
 
-def _repeated(root: yaml.Node | None) -> Iterator[tuple[int, Place]]:
+def _duplicate_keys(root: yaml.Node | None) -> Iterator[tuple[int, KeyPath]]:
     """The lines and paths of duplicate keys."""
     seen: set[int] = set()
     left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _NICEST = 19
-_INSISTENT = 10
+_MINIMUM_SHARE_NICE = 10
 """Nice value that gives a tenth of a core beside one busy thread of the usual priority."""
-_LOOK_EVERY = 5.0
+_POLL_SECONDS = 5.0
 """Seconds."""
-_LEAST_SHARE = 0.05
+_MIN_SHARE = 0.05
 
 _yielding: set[int] = set()
 """The kernel ids of the monitored threads."""
@@ -29,7 +29,7 @@ _job_waits = threading.Event()
 
 
 @dataclass(frozen=True)
-class Scheduled:
+class SchedulerTimes:
     """A thread's scheduler times so far, in seconds."""
 
     ran: float
@@ -42,71 +42,71 @@ def yield_to_job() -> None:
     threads keep their priority."""
     with _lock:
         if not _job_waits.is_set():
-            _schedule(0, os.SCHED_IDLE, _NICEST)
+            _set_policy(0, os.SCHED_IDLE, _NICEST)
         if not _yielding:
-            threading.Thread(target=_look_after, name="cw-priority", daemon=True).start()
+            threading.Thread(target=_monitor_starvation, name="cw-priority", daemon=True).start()
         _yielding.add(threading.get_native_id())
 
 
 @contextmanager
-def job_waits() -> Iterator[None]:
+def normal_priority() -> Iterator[None]:
     """Meanwhile no thread yields: the job is stopped until they are done, and only its neighbours would get
     the CPUs."""
     with _lock:
         _job_waits.set()
-        _schedule_all(os.SCHED_OTHER, os.getpriority(os.PRIO_PROCESS, 0))
+        _set_policy_of_all(os.SCHED_OTHER, os.getpriority(os.PRIO_PROCESS, 0))
     try:
         yield
     finally:
         with _lock:
             _job_waits.clear()
-            _schedule_all(os.SCHED_IDLE, _NICEST)
+            _set_policy_of_all(os.SCHED_IDLE, _NICEST)
 
 
-def _schedule_all(policy: int, nice: int) -> None:
-    for thread in filter(scheduled, _yielding):  # the id of one that has exited may be another's by now
-        _schedule(thread, policy, nice)
+def _set_policy_of_all(policy: int, nice: int) -> None:
+    for thread in filter(scheduler_times, _yielding):  # the id of one that has exited may be another's by now
+        _set_policy(thread, policy, nice)
 
 
-def _schedule(thread: int, policy: int, nice: int) -> None:
+def _set_policy(thread: int, policy: int, nice: int) -> None:
     with suppress(OSError):  # it has exited
         os.sched_setscheduler(thread, policy, os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, thread, nice)
 
 
-def is_starved(before: Scheduled, now: Scheduled) -> bool:
+def is_starved(before: SchedulerTimes, now: SchedulerTimes) -> bool:
     """Whether a thread mostly waited and hardly ran between two samples."""
     ran, waited = now.ran - before.ran, now.waited - before.waited
-    return waited > _LOOK_EVERY / 2 and ran < _LEAST_SHARE * waited
+    return waited > _POLL_SECONDS / 2 and ran < _MIN_SHARE * waited
 
 
-def insist(thread: int) -> None:
+def grant_minimum_share(thread: int) -> None:
     """Give a yielding thread a small CPU share."""
     if not _job_waits.is_set():
-        _schedule(thread, os.SCHED_BATCH, _INSISTENT)
+        _set_policy(thread, os.SCHED_BATCH, _MINIMUM_SHARE_NICE)
 
 
-def scheduled(thread: int) -> Scheduled | None:
+def scheduler_times(thread: int) -> SchedulerTimes | None:
     """The times of one of our threads; None if it has exited. See proc_pid_schedstat in the kernel's
     Documentation/scheduler/sched-stats.rst."""
     try:
         ran, waited, _ = Path(f"/proc/self/task/{thread}/schedstat").read_text().split()
     except (OSError, ValueError):
         return None
-    return Scheduled(int(ran) / 1e9, int(waited) / 1e9)
+    return SchedulerTimes(int(ran) / 1e9, int(waited) / 1e9)
 
 
-def _look_after() -> None:
+def _monitor_starvation() -> None:
     """Monitor the yielding threads until all have exited."""
-    before: dict[int, Scheduled] = {}
+    before: dict[int, SchedulerTimes] = {}
     while True:
-        time.sleep(_LOOK_EVERY)
+        time.sleep(_POLL_SECONDS)
         with _lock:
-            now = {thread: found for thread in _yielding if (found := scheduled(thread)) is not None}
+            now = {thread: found for thread in _yielding if (found := scheduler_times(thread)) is not None}
             _yielding.intersection_update(now)
             if not _yielding:
                 return
         if any(thread in before and is_starved(before[thread], found) for thread, found in now.items()):
             for thread in now:
-                insist(thread)
+                grant_minimum_share(thread)
         before = now

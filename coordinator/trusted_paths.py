@@ -19,7 +19,7 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
-_MOST_LINKS = 40
+_MAX_SYMLINKS = 40
 """As the kernel's MAXSYMLINKS."""
 
 
@@ -44,23 +44,25 @@ def other_writers(seen: os.stat_result) -> str:
 
 
 @cache
-def warn(message: str) -> None:
+def warn_once(message: str) -> None:
     """Print a warning on stderr, once."""
     logging.getLogger(__name__).warning("warning: %s", message)
 
 
-def check_way(path: Path) -> Path:
+def check_parents(path: Path) -> Path:
     """Check the folders and links that lead to a path; returns it without links.
 
     :raises UntrustedPathError: one of the links is another user's.
     :raises OSError: the path leads nowhere.
     """
-    steps = list(_steps(path))
+    steps = list(_path_components(path))
     for step in steps:
         folder = step.parent.stat()
         sticky = folder.st_mode & stat.S_ISVTX and not is_foreign(folder)
         if (who := other_writers(folder)) and not sticky and not _read_only(step.parent):
-            warn(f"{who} can write {step.parent} and so replace {path}; keep it where only root can write")
+            warn_once(
+                f"{who} can write {step.parent} and so replace {path}; keep it where only root can write"
+            )
             break
     return steps[-1] if steps else path
 
@@ -71,7 +73,7 @@ def check_file(path: Path) -> None:
     :raises UntrustedPathError: any user could have written it.
     :raises OSError: it does not exist.
     """
-    real = check_way(path)
+    real = check_parents(path)
     seen = real.stat()
     if stat.S_ISCHR(seen.st_mode):  # /dev/null, a terminal
         return
@@ -80,7 +82,7 @@ def check_file(path: Path) -> None:
     if stat.S_ISREG(seen.st_mode) and seen.st_nlink and (who := other_writers(seen)) and not _read_only(real):
         if seen.st_mode & stat.S_IWOTH:
             raise UntrustedPathError(path=path, why="every user can write it")
-        warn(f"{who} can write {path}, which root trusts; `chown root` and `chmod go-w` it")
+        warn_once(f"{who} can write {path}, which root trusts; `chown root` and `chmod go-w` it")
 
 
 def refuse_foreign_links(path: Path) -> None:
@@ -89,7 +91,7 @@ def refuse_foreign_links(path: Path) -> None:
     :raises UntrustedPathError: it leads through another user's symbolic link.
     """
     with suppress(OSError):  # creating it will report the error
-        list(_steps(path))
+        list(_path_components(path))
 
 
 def _read_only(path: Path) -> bool:
@@ -97,7 +99,7 @@ def _read_only(path: Path) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
-def _steps(path: Path) -> Iterator[Path]:
+def _path_components(path: Path) -> Iterator[Path]:
     """Every name that the kernel looks up for a path (path_resolution(7))."""
     names, here, links = list(path.absolute().parts[::-1]), Path("/"), 0
     while names:
@@ -109,7 +111,7 @@ def _steps(path: Path) -> Iterator[Path]:
             here = step
         elif is_foreign(seen):
             raise UntrustedPathError(path=path, why=f"{step} is a symbolic link of uid {seen.st_uid}")
-        elif (links := links + 1) > _MOST_LINKS:
+        elif (links := links + 1) > _MAX_SYMLINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
         else:
             names += step.readlink().parts[::-1]

@@ -109,7 +109,7 @@ class Demo:
 
     def processes(self) -> list[int]:
         """PIDs of what runs on the nodes but their agents and the agents' spawners."""
-        for lab in labs.every():  # also with nodes that were destroyed, which `find` does not find
+        for lab in labs.list_labs():  # also with nodes that were destroyed, which `find` does not find
             if lab.name == self.lab:
                 agents = {int(path.read_text()) for path in lab.folder.glob("nodes/*/agent.pid")}
                 nodes = [node.namespace for node in lab.plan.members]
@@ -121,7 +121,7 @@ class Demo:
         """Power off nodes: everything on them is killed, their agents too, and their namespaces go."""
         lab = labs.find(self.lab)
         gone = [lab.node(name).namespace for name in names]
-        namespaces.end_processes(gone, timedelta(seconds=20))
+        namespaces.kill_processes(gone, timedelta(seconds=20))
         namespaces.delete(gone)
 
 
@@ -309,7 +309,7 @@ def clean_up(demo: Demo) -> None:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGSTOP)  # else it could make another file before its end
     files = shared_memory_files(training)
-    for lab in [demo.lab, *(lab.name for lab in labs.every())]:
+    for lab in [demo.lab, *(lab.name for lab in labs.list_labs())]:
         kind, _, pid = lab.partition("-")
         if kind == "demo" and (lab == demo.lab or not Path(f"/proc/{pid}").exists()):
             with suppress(labs.LabNotFoundError):

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import host_names, namespaces
-from cw_snapshot.lab.topology import LabPlan, Node
+from cw_snapshot.lab.topology import LabNode, LabTopology
 
 PORT = 7431
 STATES = "node-states"
 """The folder in which a lab plays the scheduler (docs/guides/failures.md)."""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
-_OF_THE_MACHINE = (
+_INHERITED_SETTINGS = (
     "CW_SNAPSHOT_CRIU_BUNDLE",
     "CW_SNAPSHOT_LIBCUDA",
     "CW_SNAPSHOT_LIBNVML",
@@ -38,12 +38,12 @@ class AgentNotStartedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def node_folder(folder: Path, node: Node) -> Path:
+def node_folder(folder: Path, node: LabNode) -> Path:
     """State directory of a node, under the lab's folder."""
     return folder / "nodes" / node.name
 
 
-def killed_mark(folder: Path, node: Node) -> Path:
+def killed_mark(folder: Path, node: LabNode) -> Path:
     """Exists while a node has no power, whether or not the scheduler knows."""
     return folder / f"{node.name}.killed"
 
@@ -52,7 +52,7 @@ def certificates_folder(folder: Path) -> Path:
     return folder / "certificates"
 
 
-def write_cluster(plan: LabPlan, folder: Path) -> Path:
+def write_cluster(plan: LabTopology, folder: Path) -> Path:
     """Write the file that commands use to find the agents."""
     path = folder / "cluster.json"
     document = {
@@ -67,13 +67,13 @@ def write_cluster(plan: LabPlan, folder: Path) -> Path:
     return path
 
 
-def start_missing(plan: LabPlan, folder: Path) -> list[str]:
+def start_missing(plan: LabTopology, folder: Path) -> list[str]:
     """Start the agent of every node that has power and no agent. Returns their names when all are ready.
 
     :raises AgentNotStartedError: an agent did not become ready.
     """
     powered = [node for node in plan.members if not killed_mark(folder, node).exists()]
-    missing = [node for node in powered if running(folder, node) is None]
+    missing = [node for node in powered if agent_pid(folder, node) is None]
     with ExitStack() as pipes:
         started = [(node, pipes.enter_context(_start(plan, folder, node))) for node in missing]
         for node, agent in started:
@@ -86,7 +86,7 @@ def start_missing(plan: LabPlan, folder: Path) -> list[str]:
     return [node.name for node in missing]
 
 
-def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
+def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[str]:
     own = node_folder(folder, node)
     own.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificates = certificates_folder(folder)
@@ -94,13 +94,19 @@ def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
     words += ["--authority", certificates / "ca.pem", "--certificate", certificates / f"{node.name}.pem"]
     words += ["--key", certificates / f"{node.name}.key", "--state-dir", own]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("CW_SNAPSHOT_")}
-    kept = {k: v for k, v in os.environ.items() if k in _OF_THE_MACHINE}
+    kept = {k: v for k, v in os.environ.items() if k in _INHERITED_SETTINGS}
     # Keep our locks held until it has entered its namespace: before that it can't be found there.
     locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
     entered = ["bash", "-c", f'exec "$@" {locks}', "bash"]
     with (own / "agent.log").open("a") as log:
         return subprocess.Popen(
-            [*host_names.entering(plan, folder, node), *entered, sys.executable, *_AGENT, *map(str, words)],
+            [
+                *host_names.node_command_prefix(plan, folder, node),
+                *entered,
+                sys.executable,
+                *_AGENT,
+                *map(str, words),
+            ],
             pass_fds=[*namespaces.inherited],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -113,7 +119,7 @@ def _start(plan: LabPlan, folder: Path, node: Node) -> subprocess.Popen[str]:
         )
 
 
-def running(folder: Path, node: Node) -> int | None:
+def agent_pid(folder: Path, node: LabNode) -> int | None:
     """Pid of the agent of a node, if it runs."""
     with suppress(OSError, ValueError):
         pid = int((node_folder(folder, node) / "agent.pid").read_text())

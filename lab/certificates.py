@@ -19,7 +19,7 @@ _VALID = timedelta(days=365)
 _SKEW = timedelta(minutes=5)
 
 
-def make(cluster: str, nodes: Mapping[str, str], folder: Path) -> None:
+def write_certificates(cluster: str, nodes: Mapping[str, str], folder: Path) -> None:
     """Write `ca.pem`, and NAME.pem and NAME.key of every node and of the coordinator. The authority's key is
     discarded, so no certificate can be added later.
 

@@ -6,14 +6,14 @@ import os
 from pathlib import Path
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.topology import LabPlan, Node
+from cw_snapshot.lab.topology import LabNode, LabTopology
 from cw_snapshot.snapshot.native import tool
 
 _HOSTS = Path("/etc/hosts")
-_BECOME = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shift 2 && exec "$@"'
+_SET_HOST_NAMES = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shift 2 && exec "$@"'
 
 
-def hosts(plan: LabPlan, machine: str) -> str:
+def hosts_file(plan: LabTopology, machine: str) -> str:
     """A node's hosts(5): each node at its first NIC, which jobs use, then the machine's other names."""
     nodes = {node.name: node.nics[0].ipv4.ip for node in plan.members}
     lines = [f"{address} {name}" for name, address in nodes.items()]
@@ -24,7 +24,7 @@ def hosts(plan: LabPlan, machine: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def entering(plan: LabPlan, folder: Path, node: Node) -> list[str]:
+def node_command_prefix(plan: LabTopology, folder: Path, node: LabNode) -> list[str]:
     """The argv prefix that runs a command on a node, with its network, its host name and the names of its
     peers.
 
@@ -33,9 +33,18 @@ def entering(plan: LabPlan, folder: Path, node: Node) -> list[str]:
     path = folder / "hosts"
     if not path.exists():
         temporary = folder / f"hosts.{os.getpid()}"
-        temporary.write_bytes(os.fsencode(hosts(plan, os.fsdecode(_HOSTS.read_bytes()))))
+        temporary.write_bytes(os.fsencode(hosts_file(plan, os.fsdecode(_HOSTS.read_bytes()))))
         temporary.chmod(0o644)  # jobs of any user read it
         temporary.replace(path)
     apart = [tool("unshare"), "--uts", "--mount", "--propagation=slave", "--"]
     # Not sh: dash drops variables whose names it could not use itself.
-    return [*namespaces.entering(node.namespace), *apart, "bash", "-c", _BECOME, "lab", node.name, str(path)]
+    return [
+        *namespaces.command_prefix(node.namespace),
+        *apart,
+        "bash",
+        "-c",
+        _SET_HOST_NAMES,
+        "lab",
+        node.name,
+        str(path),
+    ]

@@ -21,13 +21,13 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.lab import agents, namespaces, network
-from cw_snapshot.lab.topology import MOST_NICS, MOST_NODES, LabPlan, Node, free_block
+from cw_snapshot.lab.topology import MAX_NICS, MAX_NODES, LabNode, LabTopology, free_block
 from cw_snapshot.lab.topology import network as block_network
 
 FOLDER = Path("/run/cw-snapshot/labs")
 SCHEMA = "cw-snapshot/lab/1"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-_PATIENCE = timedelta(seconds=20)
+_KILL_TIMEOUT = timedelta(seconds=20)
 
 
 class LabNotFoundError(CwError):
@@ -41,7 +41,7 @@ class LabNotFoundError(CwError):
     exit_code = ExitCode.NOT_FOUND
 
 
-class NodeNotFoundError(CwError):
+class LabNodeNotFoundError(CwError):
     """Lab {lab} has no node {node}; it has n1 to n{count}.
 
     Fix: name one of these.
@@ -85,7 +85,7 @@ class NoAddressesError(CwError):
 class Lab:
     """One lab."""
 
-    plan: LabPlan
+    plan: LabTopology
     folder: Path
     """Holds its record, certificates and nodes; 0700."""
 
@@ -98,11 +98,11 @@ class Lab:
         """The file that commands use to find the agents."""
         return self.folder / "cluster.json"
 
-    def node(self, name: str) -> Node:
+    def node(self, name: str) -> LabNode:
         """:raises NodeNotFoundError: no node has that name."""
         found = self.plan.node(name)
         if found is None:
-            raise NodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
+            raise LabNodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
         return found
 
     def isolate(self, node: str) -> None:
@@ -122,8 +122,8 @@ class Lab:
         member = self.node(node)
         agents.killed_mark(self.folder, member).touch()
         self.isolate(node)  # first: a dead node sends no FIN
-        namespaces.halt_processes(member.namespace)
-        namespaces.end_processes([member.namespace], _PATIENCE)
+        namespaces.stop_processes(member.namespace)
+        namespaces.kill_processes([member.namespace], _KILL_TIMEOUT)
         if confirmed:
             self._mark(node, "fenced", "the lab has cut its power")
         shutil.rmtree(agents.node_folder(self.folder, member) / "cache", ignore_errors=True)
@@ -176,17 +176,17 @@ def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
     _check(name, nodes, nics)
     with _lock():
         found = _read(name)
-        if found is not None and not network.missing(found.plan):
+        if found is not None and not network.missing_parts(found.plan):
             if (found.plan.nodes, found.plan.nics) != (nodes, nics):
                 raise LabDiffersError(lab=name, nodes=found.plan.nodes, nics=found.plan.nics)
             agents.start_missing(found.plan, found.folder)
             return found, False
         _remove(name)
-        plan = LabPlan(name, nodes, nics, _choose_block(name))
+        plan = LabTopology(name, nodes, nics, _choose_block(name))
         try:
-            network.make(plan)
+            network.create(plan)
             (FOLDER / name).mkdir(mode=0o700)
-            certificates.make(
+            certificates.write_certificates(
                 f"lab {name}",
                 {node.name: node.address for node in plan.members},
                 agents.certificates_folder(FOLDER / name),
@@ -216,12 +216,12 @@ def down(name: str) -> None:
 def find(name: str) -> Lab:
     """:raises LabNotFoundError: there is no such lab, or it is only half made."""
     found = _read(name)
-    if found is None or network.missing(found.plan):
+    if found is None or network.missing_parts(found.plan):
         raise LabNotFoundError(lab=name)
     return found
 
 
-def every() -> list[Lab]:
+def list_labs() -> list[Lab]:
     """All fully created labs."""
     entries = sorted(FOLDER.iterdir()) if FOLDER.is_dir() else []
     return [lab for entry in entries if entry.is_dir() and (lab := _read(entry.name)) is not None]
@@ -230,14 +230,14 @@ def every() -> list[Lab]:
 def _check(name: str, nodes: int, nics: int) -> None:
     if not _NAME.fullmatch(name):
         raise UsageError(what=f"lab name {name!r} is not of the form [A-Za-z0-9][A-Za-z0-9._-]{{0,63}}")
-    if not 1 <= nodes <= MOST_NODES:
-        raise UsageError(what=f"a lab has 1 to {MOST_NODES} nodes, not {nodes}")
-    if not 1 <= nics <= MOST_NICS:
-        raise UsageError(what=f"a node has 1 to {MOST_NICS} NICs, not {nics}")
+    if not 1 <= nodes <= MAX_NODES:
+        raise UsageError(what=f"a lab has 1 to {MAX_NODES} nodes, not {nodes}")
+    if not 1 <= nics <= MAX_NICS:
+        raise UsageError(what=f"a node has 1 to {MAX_NICS} NICs, not {nics}")
 
 
 def _choose_block(name: str) -> int:
-    used = [*network.networks_in_use(), *(block_network(lab.plan.block) for lab in every())]
+    used = [*network.networks_in_use(), *(block_network(lab.plan.block) for lab in list_labs())]
     block = free_block(used, preferred=blake2s(name.encode()).digest()[0])
     if block is None:
         raise NoAddressesError()
@@ -249,12 +249,12 @@ def _remove(name: str) -> None:
     record.unlink(missing_ok=True)
     # A namespace whose name somebody deleted lives on while its agent does.
     lost = agents.namespaces_of(FOLDER / name)
-    namespaces.end_processes(network.namespaces_of(name), _PATIENCE, unnamed=lost)
+    namespaces.kill_processes(network.namespaces_of(name), _KILL_TIMEOUT, unnamed=lost)
     network.remove(name)
     shutil.rmtree(FOLDER / name, ignore_errors=True)
 
 
-def _write(plan: LabPlan) -> None:
+def _write(plan: LabTopology) -> None:
     folder = FOLDER / plan.name
     temporary = folder / "lab.json.new"
     temporary.write_text(json.dumps({"schema": SCHEMA, **asdict(plan)}, indent=1) + "\n")
@@ -266,7 +266,7 @@ def _read(name: str) -> Lab | None:
     with suppress(OSError, ValueError):
         record: dict[str, Any] = json.loads((FOLDER / name / "lab.json").read_text())
         if record.pop("schema", None) == SCHEMA:
-            return Lab(LabPlan(**record), FOLDER / name)
+            return Lab(LabTopology(**record), FOLDER / name)
     return None
 
 

@@ -89,7 +89,7 @@ def exists(name: str) -> bool:
     return False
 
 
-def entering(name: str) -> list[str]:
+def command_prefix(name: str) -> list[str]:
     """The argv prefix that runs a command in a namespace. Not `ip netns exec`: that makes a mount namespace,
     which breaks dumps."""
     return [tool("nsenter"), f"--net={FOLDER / name}", "--"]
@@ -122,7 +122,7 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
     return found
 
 
-def halt_processes(name: str) -> None:
+def stop_processes(name: str) -> None:
     """Stop everything that runs in a namespace, so that no process can record the death of another."""
     stopped: set[int] = set()
     while fresh := processes([name]).keys() - stopped:
@@ -132,7 +132,7 @@ def halt_processes(name: str) -> None:
         stopped |= fresh
 
 
-def end_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:
+def kill_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:
     """Kill everything that runs in these namespaces, and wait until it is gone.
 
     :param patience: how long killed processes may take to exit.

@@ -11,7 +11,15 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.topology import HOST_PORT, LabPlan, Node, Port, belongs, host_interface, parse_network
+from cw_snapshot.lab.topology import (
+    HOST_PORT,
+    LabNode,
+    LabPort,
+    LabTopology,
+    belongs_to_lab,
+    host_interface,
+    parse_network,
+)
 
 _NODE_SETTINGS = (
     # One interface must not answer for the addresses of another one.
@@ -30,7 +38,7 @@ class NoSuchNicError(CwError):
     exit_code = ExitCode.USAGE
 
 
-class Link(StrEnum):
+class LinkState(StrEnum):
     """The state of a cable."""
 
     UP = "up"
@@ -47,7 +55,7 @@ class NicState:
     nic: str
     ipv4: str
     ipv6: str
-    link: Link
+    link: LinkState
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -64,7 +72,7 @@ def networks_in_use() -> Iterator[IPv4Network]:
                 yield net
 
 
-def make(plan: LabPlan) -> None:
+def create(plan: LabTopology) -> None:
     """Create a lab's whole network. No part of it may exist yet."""
     for name in plan.namespaces:
         namespaces.ip("netns", "add", name)
@@ -84,7 +92,7 @@ def make(plan: LabPlan) -> None:
         _make_node(plan, node)
 
 
-def _switch(plan: LabPlan) -> Iterator[str]:
+def _switch(plan: LabTopology) -> Iterator[str]:
     yield "link set lo up"
     for bridge in plan.bridges:
         yield f"link add {bridge} type bridge mcast_snooping 0"
@@ -96,9 +104,9 @@ def _switch(plan: LabPlan) -> Iterator[str]:
             yield f"link set {port.name} up"
 
 
-def _make_node(plan: LabPlan, node: Node) -> None:
+def _make_node(plan: LabTopology, node: LabNode) -> None:
     script = "; ".join(f"echo {value} >/proc/sys/{name.replace('.', '/')}" for name, value in _NODE_SETTINGS)
-    namespaces.run([*namespaces.entering(node.namespace), "sh", "-c", script])
+    namespaces.run([*namespaces.command_prefix(node.namespace), "sh", "-c", script])
     commands = ["link set lo up"]
     for port in (node.management, *node.nics):
         commands += [
@@ -122,10 +130,10 @@ def remove(lab: str) -> None:
 
 def namespaces_of(lab: str) -> list[str]:
     """Names of the namespaces that a lab has now, or had half-made."""
-    return [name for name in namespaces.names() if belongs(name, lab)]
+    return [name for name in namespaces.names() if belongs_to_lab(name, lab)]
 
 
-def missing(plan: LabPlan) -> list[str]:
+def missing_parts(plan: LabTopology) -> list[str]:
     """The parts that a fully created lab has since lost."""
     found = [f"namespace {name}" for name in plan.namespaces if not namespaces.exists(name)]
     if plan.host_interface not in _host_cables():
@@ -138,7 +146,7 @@ def _host_cables() -> set[str]:
     return {link["ifname"] for link in json.loads(shown or "[]")}
 
 
-def cut(plan: LabPlan, node: Node, nic: str, *, silent: bool) -> None:
+def cut(plan: LabTopology, node: LabNode, nic: str, *, silent: bool) -> None:
     """Cut one cable: without carrier, as when it is pulled, or silently, as when a switch drops frames."""
     port = _port(node, nic)
     if silent:
@@ -147,31 +155,31 @@ def cut(plan: LabPlan, node: Node, nic: str, *, silent: bool) -> None:
         namespaces.ip("-n", plan.switch, "link", "set", port.name, "down")
 
 
-def mend(plan: LabPlan, node: Node, nic: str) -> None:
+def repair(plan: LabTopology, node: LabNode, nic: str) -> None:
     """Undo any cut."""
     port = _port(node, nic)
     namespaces.ip("-n", plan.switch, "link", "set", port.name, "up")
     _set_forwarding(plan, port, on=True)
 
 
-def connect(plan: LabPlan, node: Node, *, on: bool) -> None:
+def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
     """Pass or silently drop the frames of all of a node's cables, management too. Pulled cables stay so."""
     now = links(plan)
-    ports = [port for port in (*node.nics, node.management) if now[port.name] is not Link.CUT]
+    ports = [port for port in (*node.nics, node.management) if now[port.name] is not LinkState.CUT]
     commands = "".join(f"link set dev {port.name} state {3 if on else 0}\n" for port in ports)
     namespaces.run(["bridge", "-n", plan.switch, "-batch", "-"], commands)
     if on:  # an unanswered ARP request would fail the next connection
         namespaces.ip("neighbour", "flush", "to", node.address, "dev", plan.host_interface)
 
 
-def _port(node: Node, nic: str) -> Port:
+def _port(node: LabNode, nic: str) -> LabPort:
     port = node.nic(nic)
     if port is None:
         raise NoSuchNicError(node=node.name, nic=nic, nics=", ".join(p.nic for p in node.nics))
     return port
 
 
-def _set_forwarding(plan: LabPlan, port: Port, *, on: bool) -> None:
+def _set_forwarding(plan: LabTopology, port: LabPort, *, on: bool) -> None:
     """A bridge drops every frame from and to a port in state "disabled" and leaves its carrier alone
     (net/bridge/br_stp.c, br_set_state; 0 is disabled, 3 forwarding)."""
     namespaces.run(
@@ -179,23 +187,24 @@ def _set_forwarding(plan: LabPlan, port: Port, *, on: bool) -> None:
     )
 
 
-def links(plan: LabPlan) -> dict[str, Link]:
+def links(plan: LabTopology) -> dict[str, LinkState]:
     """State of every port of the switch, by its name."""
     states = {}
     shown = namespaces.ip("-n", plan.switch, "-json", "-details", "link", "show", "type", "veth")
     for port in json.loads(shown or "[]"):
         data = port.get("linkinfo", {}).get("info_slave_data", {})
         if "UP" not in port["flags"]:
-            states[port["ifname"]] = Link.CUT
+            states[port["ifname"]] = LinkState.CUT
         elif data.get("state") != "forwarding":
-            states[port["ifname"]] = Link.SILENT
+            states[port["ifname"]] = LinkState.SILENT
         else:
-            states[port["ifname"]] = Link.UP
+            states[port["ifname"]] = LinkState.UP
     return states
 
 
-def nics(node: Node, links_now: dict[str, Link]) -> list[NicState]:
+def nics(node: LabNode, links_now: dict[str, LinkState]) -> list[NicState]:
     """The NICs of a node and the state of their cables."""
     return [
-        NicState(p.nic, str(p.ipv4.ip), str(p.ipv6.ip), links_now.get(p.name, Link.CUT)) for p in node.nics
+        NicState(p.nic, str(p.ipv4.ip), str(p.ipv6.ip), links_now.get(p.name, LinkState.CUT))
+        for p in node.nics
     ]

@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from hashlib import blake2s
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 
-MOST_NODES = 200
-MOST_NICS = 16
+MAX_NODES = 200
+MAX_NICS = 16
 MANAGEMENT = "mgmt0"
 """Name of the management NIC in every node. Only isolating or killing the node cuts it."""
 HOST_PORT = "host"
@@ -35,7 +35,7 @@ _HOST_NUMBER = 254
 
 
 @dataclass(frozen=True, slots=True)
-class Port:
+class LabPort:
     """One NIC of a node, and the port of the bridge that its cable leads to."""
 
     nic: str
@@ -47,25 +47,25 @@ class Port:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class LabNode:
     """One node."""
 
     name: str
     namespace: str
-    management: Port
-    nics: tuple[Port, ...]
+    management: LabPort
+    nics: tuple[LabPort, ...]
 
     @property
     def address(self) -> str:
         """The address of its management NIC, where its agent listens."""
         return str(self.management.ipv4.ip)
 
-    def nic(self, name: str) -> Port | None:
+    def nic(self, name: str) -> LabPort | None:
         return next((port for port in self.nics if port.nic == name), None)
 
 
 @dataclass(frozen=True, slots=True)
-class LabPlan:
+class LabTopology:
     """A lab of `nodes` nodes with `nics` NICs each, on the addresses of `block`."""
 
     name: str
@@ -97,10 +97,10 @@ class LabPlan:
         return ("br-mgmt", *(f"br-eth{nic}" for nic in range(self.nics)))
 
     @property
-    def members(self) -> tuple[Node, ...]:
+    def members(self) -> tuple[LabNode, ...]:
         return tuple(self._node(number) for number in range(1, self.nodes + 1))
 
-    def node(self, name: str) -> Node | None:
+    def node(self, name: str) -> LabNode | None:
         return next((node for node in self.members if node.name == name), None)
 
     @property
@@ -108,15 +108,15 @@ class LabPlan:
         """All of them, the switch last."""
         return (*(node.namespace for node in self.members), self.switch)
 
-    def _node(self, number: int) -> Node:
+    def _node(self, number: int) -> LabNode:
         name = f"n{number}"
         management = self._port(number, MANAGEMENT, "br-mgmt", _MANAGEMENT_NET)
         nics = (self._port(number, f"eth{k}", f"br-eth{k}", k) for k in range(self.nics))
-        return Node(name, f"cwlab-{self.name}.{name}", management, tuple(nics))
+        return LabNode(name, f"cwlab-{self.name}.{name}", management, tuple(nics))
 
-    def _port(self, node: int, nic: str, bridge: str, net: int) -> Port:
+    def _port(self, node: int, nic: str, bridge: str, net: int) -> LabPort:
         ipv6 = IPv6Network(f"fd63:7700:{self.block:x}:{net:x}::/64")
-        return Port(
+        return LabPort(
             nic, bridge, f"n{node}-{nic}", self._ipv4(net, node), IPv6Interface((int(ipv6[node]), 64))
         )
 
@@ -129,7 +129,7 @@ def host_interface(lab: str) -> str:
     return "cwl-" + blake2s(lab.encode(), digest_size=4).hexdigest()
 
 
-def belongs(namespace: str, lab: str) -> bool:
+def belongs_to_lab(namespace: str, lab: str) -> bool:
     """Whether a namespace of that name is one of this lab's."""
     return re.fullmatch(rf"cwlab-{re.escape(lab)}\.(n\d+|switch)", namespace) is not None
 

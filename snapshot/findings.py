@@ -9,7 +9,7 @@ from typing import Any
 
 NOT_RESTORABLE = "not-restorable"
 """Code of the findings for which `take --stop` leaves the job alive."""
-_TOLD = 3
+_MAX_EVIDENCE = 3
 """The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
 _NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
 """Codes of what healthy jobs have too: worth knowing, but there is nothing to repair."""
@@ -63,16 +63,16 @@ def label(finding: Finding) -> str:
     return "note" if finding.code in _NOTES and finding.severity is Severity.WARNING else "warning"
 
 
-def together(findings: Iterable[Finding]) -> list[Finding]:
+def merge_similar(findings: Iterable[Finding]) -> list[Finding]:
     """For display, merge findings that differ only in their evidence."""
     alike: dict[Finding, list[str]] = {}
     for finding in findings:
         alike.setdefault(replace(finding, evidence=""), []).append(finding.evidence)
-    return [replace(one, evidence=_listed(evidence)) for one, evidence in alike.items()]
+    return [replace(one, evidence=_join_evidence(evidence)) for one, evidence in alike.items()]
 
 
-def _listed(evidence: Sequence[str]) -> str:
+def _join_evidence(evidence: Sequence[str]) -> str:
     told = [one for one in dict.fromkeys(evidence) if one]
-    if len(told) > _TOLD + 1:
-        told = [*told[:_TOLD], f"and {len(told) - _TOLD} more"]
+    if len(told) > _MAX_EVIDENCE + 1:
+        told = [*told[:_MAX_EVIDENCE], f"and {len(told) - _MAX_EVIDENCE} more"]
     return "; ".join(told)

@@ -2,7 +2,7 @@
 
 It follows the operation through the append-only file `guard` in the work folder (docs/internals/guard.md),
 and watches the other end of a pipe. The same program repairs a job immediately when criu has died
-(:func:`put_right`), or when all our processes have (`doctor --fix`).
+(:func:`repair_job`), or when all our processes have (`doctor --fix`).
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.timing import Limits, PauseTimes
+from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.unix import backlog
 from cw_snapshot.snapshot.work_folder import (
     GUARD_FILE,
     WorkFolder,
-    entry_lock,
-    is_foreign,
+    in_other_pid_namespace,
+    lock_if_abandoned,
+    read_guard_file,
+    registration_lock,
     remove_folder,
-    taken_over,
-    told_guard,
     work_folders,
 )
 
@@ -66,7 +66,7 @@ class RepairKilledError(JobHarmedError):
     code = "repair-killed"
 
 
-class GuardActedError(CwError):
+class GuardTookOverError(CwError):
     """This command was stopped, or hung, in the job's pause for longer than --max-pause allows. Its guard
     resumed the job; no snapshot was made.
 
@@ -78,7 +78,7 @@ class GuardActedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-_SIGN_OF_LIFE = 0.25
+_HEARTBEAT_SECONDS = 0.25
 """Heartbeat interval in seconds; the guard waits four times as long."""
 
 
@@ -98,7 +98,7 @@ class Guard:
         self._log = log
         self._acted = False
         self._file.write(f"cw-guard 1\n{kind}\ngive-up {round(give_up.total_seconds() * 1000)}\n")
-        self._file.write(f"seen-from {procfs.our_space()}\n")
+        self._file.write(f"seen-from {procfs.own_pid_namespace()}\n")
         self._write_process("principal", us)
         self._start(work.path, log)
 
@@ -122,50 +122,50 @@ class Guard:
     def _write_process(self, key: str, pid: int) -> None:
         self._file.write(f"{key} {pid} {procfs.read_stat(pid).starttime}\n")
 
-    def _changed(self) -> None:
+    def _notify(self) -> None:
         if self._process is not None and self._process.stdin is not None:
             with suppress(BrokenPipeError, ValueError):  # its death or dismissal changes nothing for the job
                 self._process.stdin.write(b"\n")
                 self._process.stdin.flush()
 
-    def root(self, pid: int, space: int = 0) -> None:
+    def record_root(self, pid: int, space: int = 0) -> None:
         """Name the root of the tree; in a restore its cw-init.
 
         :param space: inode of its pid namespace, which identifies its shadows after it has exited.
         """
         self._file.write(f"space {space}\n")
         self._write_process("root", pid)
-        self._changed()
+        self._notify()
 
-    def criu(self, pid: int) -> None:
+    def record_criu(self, pid: int) -> None:
         """Name the leader of criu's process group."""
         self._write_process("criu", pid)
-        self._changed()
+        self._notify()
 
-    def table(self, criu_id: str) -> None:
+    def record_criu_table(self, criu_id: str) -> None:
         """In a restore: the id in the name of the table that criu finds or makes."""
         self._file.write(f"table {criu_id}\n")
-        self._changed()
+        self._notify()
 
-    def lock_table(self, table: str) -> None:
+    def record_lock_table(self, table: str) -> None:
         """Name a move's lock table, before it exists. The guard deletes it unless the job `went`."""
         self._file.write(f"lock-table {table}\n")
-        self._changed()
+        self._notify()
 
-    def stopped_before(self, pid: int) -> None:
+    def record_stopped_before(self, pid: int) -> None:
         """Record a task that somebody else stopped and that must stay stopped."""
         self._file.write(f"stopped {pid}\n")
 
-    def orphan(self, pid: int) -> None:
+    def record_orphan(self, pid: int) -> None:
         """Record a process of the tree that is a sibling of its root."""
         self._file.write(f"orphan {pid}\n")
 
-    def speaks_by(self, *sockets: int) -> None:
+    def record_sockets(self, *sockets: int) -> None:
         """Name the sockets on which criu waits for us. The guard shuts them down when it takes over."""
         for fd in sockets:
             self._file.write(f"socket {fd} {os.fstat(fd).st_ino}\n")
 
-    def deadlines(self, pause: timedelta, undone: timedelta) -> None:
+    def set_deadlines(self, pause: timedelta, undone: timedelta) -> None:
         """Set the deadlines for a pause that starts now.
 
         :param pause: how long it may last. After that, the guard takes over if we are stopped or send no
@@ -175,10 +175,10 @@ class Guard:
         now = time.monotonic()
         times = {"pause": now + pause.total_seconds(), "deadline": now + undone.total_seconds()}
         self._file.write("".join(f"{key} {round(at * 1000)}\n" for key, at in times.items()))
-        self._changed()
+        self._notify()
 
     @contextmanager
-    def undoing(self) -> Iterator[None]:
+    def heartbeats(self) -> Iterator[None]:
         """Send heartbeats while we undo our changes to the job, which may take long.
 
         :raises GuardActedError: the guard undid them while we were stopped or hung.
@@ -186,23 +186,23 @@ class Guard:
         done = threading.Event()
 
         def beat() -> None:
-            while not done.wait(_SIGN_OF_LIFE):
-                self._changed()
+            while not done.wait(_HEARTBEAT_SECONDS):
+                self._notify()
 
-        self._changed()
+        self._notify()
         beating = threading.Thread(target=beat, name="signs of life", daemon=True)
         beating.start()
         try:
             yield
         except CwError:
-            self.refuse_if_acted()  # which looks like a dead criu, for example
+            self.raise_if_took_over()  # which looks like a dead criu, for example
             raise
         finally:
             done.set()
             beating.join()
-        self.refuse_if_acted()
+        self.raise_if_took_over()
 
-    def acted(self) -> bool:
+    def took_over(self) -> bool:
         """Whether the guard took over the job because we were stopped or hung. If so, this waits until it has
         finished, and the job is no longer ours. Otherwise it is cheap enough for the pause."""
         if self._process is None or self._acted:
@@ -218,22 +218,22 @@ class Guard:
             self._process.wait()
         return self._acted
 
-    def refuse_if_acted(self) -> None:
+    def raise_if_took_over(self) -> None:
         """:raises GuardActedError: the job is not ours any more, and runs.
         :raises JobHarmedError: … and may have been harmed."""
-        if self.acted():
+        if self.took_over():
             assert self._process is not None
             with suppress(OSError):
                 evidence = self._log.read_text(errors="replace").splitlines()
-                raise (JobHarmedError if self._process.returncode else GuardActedError)(evidence=evidence)
-            raise GuardActedError()
+                raise (JobHarmedError if self._process.returncode else GuardTookOverError)(evidence=evidence)
+            raise GuardTookOverError()
 
-    def went(self) -> None:
+    def record_resumed(self) -> None:
         """Record that the job runs again, so the guard has nothing left to do for it."""
         self._file.write("went\n")
-        self._changed()
+        self._notify()
 
-    def gpus(self, *, held: bool) -> None:
+    def record_gpus(self, *, held: bool) -> None:
         """Record that this take holds the job's GPUs, even after `went`. The guard does not handle them."""
         self._file.write("gpus held\n" if held else "gpus back\n")
 
@@ -252,7 +252,7 @@ class Guard:
             with suppress(BrokenPipeError):
                 self._process.stdin.close()
             self._process.wait()
-            self.acted()  # may be asked later
+            self.took_over()  # may be asked later
             self._process.stdout.close()
 
 
@@ -266,13 +266,13 @@ class TreeBusyError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def refuse_overlap(tree: Tree) -> None:
+def check_no_overlap(tree: Tree) -> None:
     """Raise :class:`TreeBusyError` when a take of this tree, a part of it, or a tree that contains it is
     still in its pause or holds its GPUs, whatever its job is called and wherever its state is kept. Call it
-    under :func:`entry_lock`."""
+    under :func:`registration_lock`."""
     related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree
-        told = told_guard(folder)
+        told = read_guard_file(folder)
         over = "went" in told and ("gpus held" not in told or "gpus back" in told)
         if not over and not related.isdisjoint(roots_of(folder)):
             raise TreeBusyError(folder=folder)
@@ -281,22 +281,22 @@ def refuse_overlap(tree: Tree) -> None:
 def roots_of(folder: Path) -> list[int]:
     """The root pids of an operation's trees, from its work folder; none if it belongs to another
     container."""
-    if is_foreign(folder):
+    if in_other_pid_namespace(folder):
         return []
-    return [int(line.split()[1]) for line in told_guard(folder) if line.startswith("root ")]
+    return [int(line.split()[1]) for line in read_guard_file(folder) if line.startswith("root ")]
 
 
-def claim(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFolder, Guard]:
+def claim_tree(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFolder, Guard]:
     """Register a take and start its guard.
 
     :raises TreeBusyError: another take is working on the tree.
     """
-    with entry_lock():
-        refuse_overlap(tree)
+    with registration_lock():
+        check_no_overlap(tree)
         work, guard = WorkFolder(name), None
         try:
             guard = Guard(work, "take", os.getpid(), give_up=give_up, log=log)
-            guard.root(tree.root.pid, procfs.namespace(tree.root.pid, "pid"))
+            guard.record_root(tree.root.pid, procfs.namespace(tree.root.pid, "pid"))
         except BaseException:  # the root may have exited
             work.remove()
             if guard is not None:
@@ -305,19 +305,19 @@ def claim(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFol
     return work, guard
 
 
-def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTimes) -> Tree:
+def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: PauseTimes) -> Tree:
     """Begin a pause: set the guard's deadlines and stop the tree, in several tries if necessary."""
     if guard is None or not guard.alive():
         raise NoGuardError(why="it has exited")
     tries = limits.stop_tries
     while True:
         if limits.pause is not None:
-            guard.deadlines(limits.pause, limits.pause + 2 * limits.give_up)
+            guard.set_deadlines(limits.pause, limits.pause + 2 * limits.give_up)
         times.begin = time.monotonic()
         try:
-            stopped = trees.stop(tree, limits.stop, guard.stopped_before, guard.orphan)
+            stopped = trees.stop(tree, limits.stop, guard.record_stopped_before, guard.record_orphan)
         except trees.StopTimeoutError:
-            guard.refuse_if_acted()
+            guard.raise_if_took_over()
             if not (tries := tries - 1):
                 raise
             time.sleep(limits.stop.total_seconds())
@@ -326,25 +326,29 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: Limits, times: PauseTi
             return stopped
 
 
-def stop_for_dump(tree: Tree, guard: Guard, limits: Limits, times: PauseTimes, *, alone: bool) -> Tree:
+def stop_for_dump(tree: Tree, guard: Guard, limits: TakeLimits, times: PauseTimes, *, alone: bool) -> Tree:
     """:func:`stop_guarded`, when no data waits in a unix connection that the tree has not accepted."""
     return backlog.stop(
-        tree, lambda running: stop_guarded(running, guard, limits, times), guard.orphan, limits, alone=alone
+        tree,
+        lambda running: stop_guarded(running, guard, limits, times),
+        guard.record_orphan,
+        limits,
+        alone=alone,
     )
 
 
-def recover(folder: Path) -> None:
+def repair_abandoned(folder: Path) -> None:
     """Repair and remove what a dead take or restore has left, if its guard has died too.
 
     :param folder: its work folder; nothing is done while somebody uses it.
     :raises JobHarmedError: when the job may have been harmed.
     """
-    with taken_over(folder) as ours:
+    with lock_if_abandoned(folder) as ours:
         if not ours:
             return
         if (folder / GUARD_FILE).exists():
             try:
-                put_right(folder)
+                repair_job(folder)
             except RepairKilledError:
                 raise
             except JobHarmedError:
@@ -353,7 +357,7 @@ def recover(folder: Path) -> None:
         remove_folder(folder)  # not when a repair was interrupted: the next one does the rest
 
 
-def put_right(folder: Path) -> list[str]:
+def repair_job(folder: Path) -> list[str]:
     """Repair and resume a job after criu, a take or a restore has died.
 
     :param folder: the work folder. Its criu must be gone or about to abort.

@@ -31,7 +31,7 @@ from cw_snapshot.snapshot.native import (
     program,
 )
 from cw_snapshot.snapshot.output import disk_reserve
-from cw_snapshot.snapshot.tuning.inherited import Inherited
+from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 OFFERED_STDIO = 100
 """Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
@@ -82,7 +82,7 @@ class TasksNotStoppedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class User:
+class JobUser:
     """The user a job runs as."""
 
     name: str
@@ -93,20 +93,20 @@ class User:
     shell: str
 
 
-def find_user(name: str) -> User:
+def find_user(name: str) -> JobUser:
     """Look up a user by name or number."""
     try:
         entry = pwd.getpwuid(int(name)) if name.isascii() and name.isdigit() else pwd.getpwnam(name)
     except (KeyError, ValueError, OverflowError) as error:
         raise UnknownUserError(name=name) from error
     groups = set(os.getgrouplist(entry.pw_name, entry.pw_gid))  # SSSD and LDAP list no groups for getgrall
-    return User(
+    return JobUser(
         entry.pw_name, entry.pw_uid, entry.pw_gid, tuple(sorted(groups)), entry.pw_dir, entry.pw_shell
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Launched:
+class LaunchedTree:
     """A running tree."""
 
     init: int
@@ -116,7 +116,7 @@ class Launched:
     """Pid of the job root (or of criu) inside its pid namespace."""
 
 
-def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: object) -> Launched:
+def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: object) -> LaunchedTree:
     popen.setdefault("stdin", subprocess.DEVNULL)
     reader, writer = os.pipe()
     pass_fds = [writer, *popen.pop("pass_fds", [])]  # type: ignore[misc]
@@ -146,7 +146,7 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
         reason = f"{what}: {os.strerror(int(errno))}" if errno != "0" else what
         raise LaunchFailedError(command=command[0], why=reason)
     init = int(told["init"][0])
-    return Launched(init, procfs.read_stat(init).starttime, int(told["started"][0]))
+    return LaunchedTree(init, procfs.read_stat(init).starttime, int(told["started"][0]))
 
 
 def launch_job(
@@ -157,12 +157,12 @@ def launch_job(
     log: Path,
     status: Path,
     stdin: Path | None = None,
-    user: User | None = None,
+    user: JobUser | None = None,
     allow_io_uring: bool = False,
     until: int | None = None,
-    inherited: Inherited | None = None,
+    inherited: InheritedSettings | None = None,
     untrusted: bool = False,
-) -> Launched:
+) -> LaunchedTree:
     """Start a job's tree.
 
     :param folder: its working directory.
@@ -202,8 +202,8 @@ def start_restorer(
     steps: int | None = None,
     container: Mapping[str, Sequence[int]] | None = None,
     owner: int = 0,
-    inherited: Inherited | None = None,
-) -> tuple[Launched, CriuSession, int]:
+    inherited: InheritedSettings | None = None,
+) -> tuple[LaunchedTree, CriuSession, int]:
     """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
     :param folder: the images, in a work folder.
@@ -261,7 +261,7 @@ def start_restorer(
         opened.close()
 
 
-def restored_tree(launched: Launched, folder: Path) -> tree.Tree:
+def restored_tree(launched: LaunchedTree, folder: Path) -> tree.Tree:
     """The tasks that criu has made from the images in `folder`. criu itself may still be their sibling."""
     adopted = []
     for pid in orphans.read(folder):
@@ -270,7 +270,7 @@ def restored_tree(launched: Launched, folder: Path) -> tree.Tree:
     return tree.find(host_pid(launched.init, images.tasks(folder)[0].ns_pid), adopted)
 
 
-def stopped_tree(launched: Launched, folder: Path, limit: timedelta) -> tree.Tree:
+def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree.Tree:
     """Wait until the tasks that criu has released are stopped.
 
     :raises TasksNotStoppedError: one runs or has died.
@@ -298,9 +298,9 @@ def _outputs(command: str, status: Path, log: Path) -> list[str]:
 
 
 def _resolved(path: Path) -> Path:
-    with suppress(FileNotFoundError), trusted_paths.hold(path.absolute()) as file:
+    with suppress(FileNotFoundError), trusted_paths.open_path(path.absolute()) as file:
         return file.path.readlink()
-    with trusted_paths.hold(path.absolute().parent) as folder:
+    with trusted_paths.open_path(path.absolute().parent) as folder:
         return folder.path.readlink() / path.name
 
 
@@ -308,13 +308,13 @@ def _until(pid: int | None) -> list[str]:
     return [] if pid is None else [f"--until={pid}"]
 
 
-def end_tree(launched: Launched) -> None:
+def kill_tree(launched: LaunchedTree) -> None:
     """Kill a tree immediately by killing its cw-init."""
     with suppress(ProcessLookupError):
         os.kill(launched.init, signal.SIGKILL)
 
 
-def wait_gone(launched: Launched, limit: timedelta) -> None:
+def wait_for_exit(launched: LaunchedTree, limit: timedelta) -> None:
     """Wait until a tree's cw-init has exited, or for `limit`."""
     deadline = time.monotonic() + limit.total_seconds()
     with suppress(procfs.ProcessGoneError):

@@ -6,11 +6,11 @@ import time
 from dataclasses import dataclass
 from datetime import timedelta
 
-UNLOCK = timedelta(seconds=30)
+GPU_UNLOCK_LIMIT = timedelta(seconds=30)
 """Time limit for GPU calls to resume once their memory is back."""
 
 
-def gpu_copy(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
+def gpu_copy_limit(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
     """Time limit for copying this much GPU memory one way: twice the time at the slowest rate that users
     report (1.1 GB/s), or at the measured rate.
 
@@ -20,7 +20,7 @@ def gpu_copy(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TakeLimits:
     """How long each phase of a take may take."""
 
     open: timedelta
@@ -64,7 +64,7 @@ class PauseTimes:
     def mark(self, name: str) -> None:
         setattr(self, name, time.monotonic() - self.begin)
 
-    def left_of(self, pause: timedelta) -> timedelta:
+    def remaining(self, pause: timedelta) -> timedelta:
         """What is left of a pause that may last so long."""
         return max(pause - timedelta(seconds=time.monotonic() - self.begin), timedelta())
 

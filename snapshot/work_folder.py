@@ -74,41 +74,41 @@ def _ours_in(folder: Path, prefix: str, forbidden: int = _OTHERS_WRITE) -> list[
     return found
 
 
-def _home_name() -> str:
+def _base_folder_name() -> str:
     return f"cw-snapshot-{os.geteuid()}"
 
 
-def _homes() -> list[Path]:
+def _base_folders() -> list[Path]:
     """Our homes, usually just one. Commands that find its name taken at the same moment each create their
     own."""
-    return _ours_in(PARENT, _home_name(), _OTHERS_ANY)
+    return _ours_in(PARENT, _base_folder_name(), _OTHERS_ANY)
 
 
-def our_home() -> Path:
+def private_base_folder() -> Path:
     """Where new work folders go. If another user has taken the usual name, it gets one that nobody can guess.
 
     :raises UnsafeTmpfsError: no name there is safe.
     """
     if why := why_unsafe():
         raise UnsafeTmpfsError(why=why)
-    if not (homes := _homes()):
+    if not (homes := _base_folders()):
         with suppress(FileExistsError):
-            (PARENT / _home_name()).mkdir(mode=0o700)
-        homes = _homes()
-    return homes[0] if homes else Path(tempfile.mkdtemp(prefix=f"{_home_name()}-", dir=PARENT))
+            (PARENT / _base_folder_name()).mkdir(mode=0o700)
+        homes = _base_folders()
+    return homes[0] if homes else Path(tempfile.mkdtemp(prefix=f"{_base_folder_name()}-", dir=PARENT))
 
 
 def work_folder_of(name: str) -> Path:
     """Where the work folder of an operation is while it is under way."""
     name = f"{_PREFIX}{name}"
-    return next((path for path in work_folders() if path.name == name), None) or our_home() / name
+    return next((path for path in work_folders() if path.name == name), None) or private_base_folder() / name
 
 
 class WorkFolder:
     """A new folder of ours, 0700."""
 
     def __init__(self, name: str) -> None:
-        self.path = our_home() / f"{_PREFIX}{name}"
+        self.path = private_base_folder() / f"{_PREFIX}{name}"
         fd = None
         while fd is None:  # until it is locked it looks abandoned, and another operation may remove it
             self.path.mkdir(mode=0o700)
@@ -139,7 +139,7 @@ def _lock(path: Path, how: int) -> int | None:
     return None
 
 
-def told_guard(path: Path) -> list[str]:
+def read_guard_file(path: Path) -> list[str]:
     """The facts recorded for the guard (docs/internals/guard.md); none once it has finished."""
     try:
         if (fd := _open_ours(path)) is None:
@@ -154,11 +154,11 @@ def told_guard(path: Path) -> list[str]:
     return text.rpartition("\n")[0].splitlines()
 
 
-def is_foreign(path: Path) -> bool:
+def in_other_pid_namespace(path: Path) -> bool:
     """Whether an operation's pids belong to another pid namespace, that of a container that shares our tmpfs.
     We can't repair its job from here."""
-    told = [line for line in told_guard(path) if line.startswith("seen-from ")]
-    return bool(told) and told[-1] != f"seen-from {procfs.our_space()}"
+    told = [line for line in read_guard_file(path) if line.startswith("seen-from ")]
+    return bool(told) and told[-1] != f"seen-from {procfs.own_pid_namespace()}"
 
 
 def remove_folder(path: Path) -> None:
@@ -187,31 +187,31 @@ def work_folders() -> list[Path]:
     in the tmpfs."""
     if why_unsafe():
         return []
-    return [path for folder in (*_homes(), PARENT) for path in _ours_in(folder, _PREFIX)]
+    return [path for folder in (*_base_folders(), PARENT) for path in _ours_in(folder, _PREFIX)]
 
 
 def _in_use(path: Path) -> bool:
-    with taken_over(path) as ours:
+    with lock_if_abandoned(path) as ours:
         return not ours
 
 
 @contextmanager
-def taken_over(path: Path) -> Iterator[bool]:
+def lock_if_abandoned(path: Path) -> Iterator[bool]:
     """Lock a work folder whose owner and guard may have died; yields whether they have."""
     try:
         fd = _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         fd = None
     try:
-        yield fd is not None and not is_foreign(path) and not _guarded(path)
+        yield fd is not None and not in_other_pid_namespace(path) and not _guard_is_alive(path)
     finally:
         if fd is not None:
             os.close(fd)
 
 
-def _guarded(path: Path) -> bool:
+def _guard_is_alive(path: Path) -> bool:
     """Whether the guard is alive. It takes the lock only a moment after its command has died."""
-    for line in told_guard(path):
+    for line in read_guard_file(path):
         if line.startswith("guard "):
             _, pid, start = line.split()
             with suppress(procfs.ProcessGoneError):
@@ -221,11 +221,11 @@ def _guarded(path: Path) -> bool:
 
 
 @contextmanager
-def entry_lock() -> Iterator[None]:
+def registration_lock() -> Iterator[None]:
     """Held while an operation checks the others on this node and registers its own work folder."""
-    our_home()
+    private_base_folder()
     with ExitStack() as held:
-        for home in _homes():  # every list has the oldest, and the same order
+        for home in _base_folders():  # every list has the oldest, and the same order
             if (fd := _lock(home, fcntl.LOCK_EX)) is not None:
                 held.callback(os.close, fd)
         yield

@@ -36,15 +36,15 @@ def parse_object(data: bytes) -> dict[str, Any]:
     return document
 
 
-def seal(document: Mapping[str, Any]) -> bytes:
+def encode_with_checksum(document: Mapping[str, Any]) -> bytes:
     """The sealed form of `document`."""
     rest = {key: value for key, value in document.items() if key != "checksum"}
     return canonical({**rest, "checksum": blake3(canonical(rest)).hexdigest()})
 
 
-def check_seal(document: Mapping[str, Any], data: bytes) -> None:
+def verify_checksum(document: Mapping[str, Any], data: bytes) -> None:
     """Raise ValueError unless `data`, which parsed to `document`, is its sealed form."""
-    if seal(document) != data:
+    if encode_with_checksum(document) != data:
         raise ValueError("its checksum does not match its content")
 
 
@@ -52,7 +52,7 @@ def _refuse_constant(name: str) -> None:
     raise ValueError(f"{name} is not JSON")
 
 
-class Fields:
+class JsonFields:
     """Typed access to the fields of a JSON object; anything unexpected raises ValueError."""
 
     def __init__(self, document: Any, what: str = "the object") -> None:
@@ -100,8 +100,8 @@ class Fields:
             raise ValueError(f'field "{key}" is not an object')
         return value
 
-    def fields(self, key: str) -> Fields:
-        return Fields(self.mapping(key))
+    def fields(self, key: str) -> JsonFields:
+        return JsonFields(self.mapping(key))
 
     def sequence(self, key: str) -> Sequence[Any]:
         value = self._get(key)

@@ -218,7 +218,7 @@ class KeyInUseError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class KeyNeededStillError(CwError):
+class KeyRemovalConflictError(CwError):
     """The key {key} was put back: somebody else has removed {gone}, which opened the repository.
 
     Fix: agree on who keeps which key; `cw-snapshot repo key list` shows the current keys.
@@ -442,7 +442,7 @@ class PrunedMeanwhileError(CwError):
     exit_code = ExitCode.LOST
 
 
-class NoRoomToCondemnError(StoreFullError):
+class NoRoomToPruneError(StoreFullError):
     """The store {store} is so full that a prune can't write down what to free: {what}.
 
     Fix: `cw-snapshot rm` a snapshot, which may free enough space, and prune again. Otherwise stop everything

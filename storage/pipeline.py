@@ -1,6 +1,6 @@
 """Threads that work together and stop together: queues, pools and crews.
 
-One `Monitor` belongs to one operation. Its invariant: once `failure` is set, every wait of the
+One `PipelineMonitor` belongs to one operation. Its invariant: once `failure` is set, every wait of the
 operation ends at once with `StoppedError`, in whatever thread and for whatever it waits. So no
 thread outlives the operation, and the first failure is the one that is reported.
 """
@@ -20,7 +20,7 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 
-class Monitor:
+class PipelineMonitor:
     """The lock of an operation, and its first failure."""
 
     def __init__(self) -> None:
@@ -78,10 +78,10 @@ class Monitor:
             raise StoppedError(what=_summary(self.failure)) from self.failure
 
 
-class Channel(Generic[T]):
-    """A multi-producer, multi-consumer queue. It is unbounded; a `Pool` limits its items."""
+class WorkQueue(Generic[T]):
+    """A multi-producer, multi-consumer queue. It is unbounded; a `BufferPool` limits its items."""
 
-    def __init__(self, monitor: Monitor, items: Iterable[T] = ()) -> None:
+    def __init__(self, monitor: PipelineMonitor, items: Iterable[T] = ()) -> None:
         self._monitor = monitor
         self._items = deque(items)
         self._closed = False
@@ -109,10 +109,10 @@ class Channel(Generic[T]):
             return self._items.popleft() if self._items else None
 
 
-class Pool(Generic[T]):
+class BufferPool(Generic[T]):
     """Reusable things, made when first needed, at most `limit` of them at any time."""
 
-    def __init__(self, monitor: Monitor, make: Callable[[], T], limit: int) -> None:
+    def __init__(self, monitor: PipelineMonitor, make: Callable[[], T], limit: int) -> None:
         self._monitor = monitor
         self._make = make
         self._limit = limit
@@ -143,7 +143,7 @@ class Pool(Generic[T]):
             self.resize(self._limit)
 
     @property
-    def most(self) -> int:
+    def capacity(self) -> int:
         """How many can exist until the next `resize`."""
         return max(self._limit, self._made)
 
@@ -157,13 +157,13 @@ class Pool(Generic[T]):
             self._monitor.changed.notify_all()
 
 
-class Crew(Generic[T]):
+class WorkerPool(Generic[T]):
     """Threads that consume a channel until it is closed or the operation fails."""
 
     def __init__(
         self,
-        monitor: Monitor,
-        channel: Channel[T],
+        monitor: PipelineMonitor,
+        channel: WorkQueue[T],
         worker: Callable[[], Callable[[T], None]],
         *,
         name: str,
@@ -205,8 +205,8 @@ class Crew(Generic[T]):
             self._monitor.fail(error)
 
 
-def run_crew(
-    monitor: Monitor,
+def run_workers(
+    monitor: PipelineMonitor,
     items: Iterable[T],
     worker: Callable[[], Callable[[T], None]],
     *,
@@ -215,9 +215,9 @@ def run_crew(
     worker_init: Callable[[], None] | None = None,
 ) -> None:
     """Process `items` with a crew. Raise the first failure once all its threads have exited."""
-    channel = Channel(monitor, items)
+    channel = WorkQueue(monitor, items)
     channel.close()
-    crew = Crew(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
+    crew = WorkerPool(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
     try:
         with monitor.reporting():
             crew.join()
@@ -226,8 +226,8 @@ def run_crew(
         crew.join()
 
 
-def run_ahead(
-    monitor: Monitor,
+def run_with_prefetch(
+    monitor: PipelineMonitor,
     items: Sequence[T],
     fetch: Callable[[T], U],
     worker: Callable[[], Callable[[U], None]],
@@ -237,13 +237,13 @@ def run_ahead(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Like `run_crew`, but `fetchers` more threads prefetch what the workers need next, in the order of the
-    items: waiting for the store and computing overlap.
+    """Like `run_workers`, but `fetchers` more threads prefetch what the workers need next, in the order of
+    the items: waiting for the store and computing overlap.
 
     At most one result for each thread exists at any time.
     """
-    fetched: Channel[U] = Channel(monitor)
-    room = Pool(monitor, object, fetchers + threads)
+    fetched: WorkQueue[U] = WorkQueue(monitor)
+    room = BufferPool(monitor, object, fetchers + threads)
     left = len(items)
 
     def bring(item: T) -> None:
@@ -266,9 +266,9 @@ def run_ahead(
 
     if not left:
         return
-    crew = Crew(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
+    crew = WorkerPool(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
     try:
-        run_crew(
+        run_workers(
             monitor,
             items,
             lambda: bring,

@@ -22,11 +22,11 @@ from typing import Any
 from cw_snapshot.cli import main
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.launch import host_pid
-from cw_snapshot.snapshot.memory.shadows.journal import Journal, Phase
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.memory.shadows.journal import PluginPhase, ShadowJournal
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 
-Node = NodeTake | NodeRestore
+Node = TreeTake | TreeRestore
 
 
 def kill(victim: str, node: Any) -> None:
@@ -43,13 +43,13 @@ def kill(victim: str, node: Any) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         elif victim == "keeper":
             os.kill(node._pages._shadows._keeper.pid, signal.SIGKILL)
-        elif victim == "criu" and isinstance(node, NodeRestore):
+        elif victim == "criu" and isinstance(node, TreeRestore):
             os.kill(_criu_below(node), signal.SIGKILL)
         elif victim == "criu":
             os.killpg(node._session.pid, signal.SIGKILL)
 
 
-def _criu_below(node: NodeRestore) -> int:
+def _criu_below(node: TreeRestore) -> int:
     launched: Any = node.launched
     return host_pid(launched.init, launched.command)
 
@@ -83,10 +83,10 @@ def _later(victim: str, node: Any, milliseconds: float) -> None:
 
 def at_injection(victim: str, milliseconds: float) -> None:
     """Kill the victim this long after the shadow maker starts."""
-    original = NodeTake.shadow
+    original = TreeTake.shadow
 
-    def watch(node: Any, journal: Journal) -> None:
-        while journal.phase is Phase.IDLE:
+    def watch(node: Any, journal: ShadowJournal) -> None:
+        while journal.phase is PluginPhase.IDLE:
             pass
         _later(victim, node, milliseconds)
 
@@ -94,14 +94,14 @@ def at_injection(victim: str, milliseconds: float) -> None:
         threading.Thread(target=watch, args=(node, node._journal), daemon=True).start()
         original(node)
 
-    NodeTake.shadow = shadow  # type: ignore[method-assign]
+    TreeTake.shadow = shadow  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":
     who, when, *words = sys.argv[1:]
     if when.startswith("injection:"):
         at_injection(who, float(when.partition(":")[2]))
-    elif not any([arrange(NodeTake, who, when), arrange(NodeRestore, who, when)]):
+    elif not any([arrange(TreeTake, who, when), arrange(TreeRestore, who, when)]):
         sys.exit(f"there is no moment {when!r}: the test would kill nobody")
     main.arguments = lambda: words
     sys.exit(main.run())

@@ -17,7 +17,7 @@ from cw_snapshot.lab import certificates
 @contextmanager
 def agent_on_loopback(folder: Path, state: Path) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     """The file of a cluster with the one node n1, and its agent."""
-    certificates.make("loopback", {"n1": "127.0.0.1"}, folder)
+    certificates.write_certificates("loopback", {"n1": "127.0.0.1"}, folder)
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}

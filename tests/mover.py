@@ -15,17 +15,17 @@ from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, restore_limits, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, restore_limits, take_limits
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import tree
-from cw_snapshot.snapshot.launch import end_tree, host_pid, launch_job
-from cw_snapshot.snapshot.migration.paused_tree import Parked
-from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
-from cw_snapshot.snapshot.migration.source import Departure
-from cw_snapshot.snapshot.migration.target import Arrival
+from cw_snapshot.snapshot.launch import host_pid, kill_tree, launch_job
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
+from cw_snapshot.snapshot.migration.source import MigrationSource
+from cw_snapshot.snapshot.migration.target import MigrationTarget
 from tests.engine import eventually
 
-SIZE = JobSize(1000, 20 << 30)
+SIZE = DeadlineInputs(1000, 20 << 30)
 LIMITS = take_limits(SIZE, timedelta(seconds=60), stop=False)
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None)
@@ -53,7 +53,7 @@ class Job:
             launched = launch_job(
                 command, environment=os.environ, folder=folder, log=self.log, status=self.status()
             )
-        cleanup.callback(end_tree, launched)
+        cleanup.callback(kill_tree, launched)
         self.root = host_pid(launched.init, launched.command)
 
     def status(self) -> Path:
@@ -89,8 +89,10 @@ class Move:
         self.job, name = job, secrets.token_hex(4)
         self.link, self._sending = threading.Event(), threading.Event()
         self.link.set()
-        self.departure = Departure(tree.find(job.root), criu=job.criu, name=f"{name}-from", limits=LIMITS)
-        self.arrival = Arrival(
+        self.departure = MigrationSource(
+            tree.find(job.root), criu=job.criu, name=f"{name}-from", limits=LIMITS
+        )
+        self.arrival = MigrationTarget(
             criu=job.criu,
             name=f"{name}-to",
             log=job.log,
@@ -99,17 +101,17 @@ class Move:
         )
         job.cleanup.callback(self.abort)
 
-    def send(self, parcels: Iterable[Pack], *, urgent: bool = False) -> None:
+    def send(self, parcels: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._sending.set()
-        buffer = memoryview(bytearray(PARCEL_BYTES))
+        buffer = memoryview(bytearray(BATCH_BYTES))
         for pack in reversed(list(parcels)):
             assert urgent or self.link.wait()
-            self.arrival.take_in(buffer[: pack(buffer)])
+            self.arrival.receive(buffer[: pack(buffer)])
 
     def ahead(self) -> None:
         def depart() -> None:
             try:
-                self.departure.ahead(self)
+                self.departure.pre_copy(self)
             except Exception as error:
                 self.arrival.fail(error)
             self._sending.set()
@@ -120,7 +122,7 @@ class Move:
                 pool.submit(depart)
                 self._sending.wait()
             with on(self.job.there):
-                self.arrival.ahead()
+                self.arrival.pre_copy()
 
     def skeleton(self) -> None:
         with on(self.job.there):
@@ -130,17 +132,17 @@ class Move:
             self.departure.stop()
             self.departure.skeleton()
 
-    def park(self) -> tuple[Parked, Parked]:
+    def park(self) -> tuple[PausedTree, PausedTree]:
         with on(self.job.there):
             self.arrival.rebuild()
         self.departure.drain()
         ends = (self.departure, self.arrival)
-        old, new = (Parked.from_json(json.loads(json.dumps(end.park().to_json()))) for end in ends)
+        old, new = (PausedTree.from_json(json.loads(json.dumps(end.paused_tree().to_json()))) for end in ends)
         for end in ends:
-            end.hand_over()
+            end.dismiss_guard()
         return old, new
 
-    def settle(self, winner: Parked, loser: Parked) -> None:
+    def settle(self, winner: PausedTree, loser: PausedTree) -> None:
         job = self.job
         assert winner.intact() and loser.intact()
         if winner.processes[0].pid != job.root:
@@ -149,7 +151,7 @@ class Move:
             with on(job.here):
                 winner.unlock()
                 winner.resume()
-                winner.keep()
+                winner.commit_files()
             with on(job.there):
                 loser.discard()
         self.departure.end()

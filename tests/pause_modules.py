@@ -9,11 +9,11 @@ import sys
 from typing import Any
 
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 
 def watch() -> None:
-    stop, go = NodeTake.stop, NodeTake.go
+    stop, go = TreeTake.stop, TreeTake.go
     before: set[str] = set()
 
     def watched_stop(node: Any) -> None:
@@ -24,8 +24,8 @@ def watch() -> None:
         go(node)
         print("imported in the pause:", *sorted(sys.modules.keys() - before), file=sys.stderr)
 
-    NodeTake.stop = watched_stop  # type: ignore[method-assign]
-    NodeTake.go = watched_go  # type: ignore[method-assign]
+    TreeTake.stop = watched_stop  # type: ignore[method-assign]
+    TreeTake.go = watched_go  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":

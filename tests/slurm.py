@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.lab import namespaces
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.topology import LabTopology
 from tests.engine import eventually
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")
@@ -76,7 +76,7 @@ class Slurm:
         folder: Path,
         proctrack: str = "linuxproc",
         grace_seconds: int = 0,
-        lab: LabPlan | None = None,
+        lab: LabTopology | None = None,
         spares: str = "",
         gpus: bool = False,
         private_tmp: bool = False,
@@ -93,7 +93,7 @@ class Slurm:
         """The nodes, each with the words that run a command there."""
         addresses, ours = ["127.0.0.1"], "127.0.0.1"
         if lab is not None:
-            self._enter = {node.name: namespaces.entering(node.namespace) for node in lab.members}
+            self._enter = {node.name: namespaces.command_prefix(node.namespace) for node in lab.members}
             addresses, ours = [node.address for node in lab.members], str(lab.host_address.ip)
         folder.mkdir()
         (folder / "state").mkdir()

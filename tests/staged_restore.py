@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -27,8 +27,8 @@ from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.memory import families
 from cw_snapshot.snapshot.memory.staging import remap_plan
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.timing import RestoreLimits
 
 LONG = timedelta(minutes=2)
@@ -41,15 +41,15 @@ class Copy:
     files: dict[str, bytes]
     pages: dict[int, dict[int, bytes]]
 
-    def put_images(self, node: NodeRestore) -> None:
+    def put_images(self, node: TreeRestore) -> None:
         for name, sink in node.image_sinks({name: len(data) for name, data in self.files.items()}).items():
             sink.write([(0, self.files[name])])
 
 
 def copy_of(root: int) -> Copy:
-    families.LEAST_PAGES = sys.maxsize  # a move's images have no families
-    limits = take_limits(JobSize(10, 1 << 30), LONG, stop=False)
-    node = NodeTake(tree.find(root), criu=find_criu(), name=f"{NAME}-take", limits=limits)
+    families.MIN_SHARED_PAGES = sys.maxsize  # a move's images have no families
+    limits = take_limits(DeadlineInputs(10, 1 << 30), LONG, stop=False)
+    node = TreeTake(tree.find(root), criu=find_criu(), name=f"{NAME}-take", limits=limits)
     files, pages = {}, {}
     try:
         for phase in (node.open, node.stop, node.skeleton, node.shadow, node.go):
@@ -69,7 +69,7 @@ def copy_of(root: int) -> Copy:
         node.abort()
 
 
-def rebuild(node: NodeRestore, root: int, first: Copy) -> dict[str, Any]:
+def rebuild(node: TreeRestore, root: int, first: Copy) -> dict[str, Any]:
     first.put_images(node)
     staging = node.start()
     for task in images.tasks(node.images):
@@ -87,7 +87,7 @@ def rebuild(node: NodeRestore, root: int, first: Copy) -> dict[str, Any]:
             staging.write(pid, [(at, own[at]) for at in changed[third::3]])
             staging.write(pid, [(at, b"?" * PAGE_SIZE) for n, at in enumerate(changed) if n % 3 > third])
 
-    node.renew(last.metadata)
+    node.discard_images(last.metadata)
     last.put_images(node)
     node.plan(FilePolicy.REFUSE)
     node.prepare(lambda *_: None, "test")
@@ -108,18 +108,18 @@ def rebuild(node: NodeRestore, root: int, first: Copy) -> dict[str, Any]:
 
 
 def main(root: str, log: str, fault: str = "") -> dict[str, Any]:
-    marked = remap_plan._marked
+    marked = remap_plan._marked_entries
     if fault == "limit":
         resource.setrlimit(resource.RLIMIT_AS, (1 << 40, resource.RLIM_INFINITY))
     elif fault == "unmarked":  # like a criu that maps memory behind our back
-        remap_plan._mark = lambda *_: None
+        remap_plan._mark_for_remap = lambda *_: None
     elif fault == "misnamed":
-        remap_plan._marked = lambda vma, size, madv, step: marked(vma, size, madv, step - 1)
+        remap_plan._marked_entries = lambda vma, size, madv, step: marked(vma, size, madv, step - 1)
     first = copy_of(int(root))
     status = Path(log).parent / "staged" / "status.json"
     status.parent.mkdir(exist_ok=True)
     limits = RestoreLimits(LONG, LONG)
-    node = NodeRestore(
+    node = TreeRestore(
         first.metadata,
         criu=find_criu(),
         name=NAME,

@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.output.disk_reserve import RESERVE
-from cw_snapshot.storage.format.commit import LONGEST_IDENTITY
+from cw_snapshot.storage.format.commit import MAX_IDENTITY_LENGTH
 
 PROJECT = Path(__file__).parents[1]
 UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -32,25 +32,25 @@ def in_c(file: str, name: str) -> int:
 
 def test_the_page_has_the_values_of_the_code() -> None:
     defaults = Settings()
-    files = [one for one in vars(input_files).values() if isinstance(one, input_files.InputFile)]
+    files = [one for one in vars(input_files).values() if isinstance(one, input_files.InputFileKind)]
     slots = [user_limits.limits(defaults).kinds[kind] for kind in ("waiting", "take")]
     slots += [connections.OPENING, connections.QUEUED, service.LIMITS.kinds["begin"]]
     wanted = {
         **{f"size of {one.name}": [one.largest] for one in files},
         **{one.name: [one.each, one.total] for one in slots},
         service.CONTAINER.name: [service.CONTAINER.each],
-        "nesting": [input_files.DEEPEST],
-        "values in a YAML file": [strict_yaml.MOST_VALUES],
-        "characters of a job id, snapshot name or label": [LONGEST_IDENTITY],
-        "labels of a job": [local.MOST_LABELS],
+        "nesting": [input_files.MAX_DEPTH],
+        "values in a YAML file": [strict_yaml.MAX_VALUES],
+        "characters of a job id, snapshot name or label": [MAX_IDENTITY_LENGTH],
+        "labels of a job": [local.MAX_LABELS],
         "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
         "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],
         "ranks that `run` starts on a node": [in_c("criu_cow_c/tools/ranks.c", "MAX_RANKS")],
-        "containers of a job": [request._MOST_TREES],
+        "containers of a job": [request._MAX_TREES],
         "running jobs of a user on a node": [defaults.user_jobs],
         "requests of a user in a minute": [defaults.user_requests],
         "size of a user's request": [user_limits.LARGEST_REQUEST],
-        "size of cw-standby's request": [request.MESSAGE],
+        "size of cw-standby's request": [request.MAX_MESSAGE_BYTES],
         "time for a request": [connections.REQUEST_SECONDS],
         "time that a killed container waits for an agent": [in_c("standby_c/standby.c", "RESTART_SECONDS")],
         "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
@@ -59,17 +59,17 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "disk reserved for records": [RESERVE],
         "ended jobs on the status page": [RECENT, 2 * RECENT],
         "operation records": [defaults.keep_operations],
-        "jobs that keep their newest records": [expiry.MOST_JOBS],
-        "clients without a key on one port": [acceptor.MOST_CLIENTS],
+        "jobs that keep their newest records": [expiry.MAX_JOBS],
+        "clients without a key on one port": [acceptor.MAX_CLIENTS],
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
         "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
         "handshakes at the net plugin's port": [in_c("nccl_net_c/acceptor.cc", "kMostGuests")],
         "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
-        "size of a job's answer on the net plugin's socket": [plugin_control._LARGEST],
+        "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "copies of libraries": [defaults.library_copies],
-        "files that a container has changed": [changes_take.MOST_ENTRIES, changes_take.MOST_BYTES],
+        "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
     }
     rows = re.findall(
         r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/reference/limits.md").read_text()

@@ -12,15 +12,14 @@ from typing import Any
 from verdicts import Facts, StepFailedError
 
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.network.nccl.control import POLL_SECONDS, NcclRanks, described
+from cw_snapshot.snapshot.network.nccl.control import POLL_SECONDS, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
-from cw_snapshot.snapshot.preflight.job import job_checks as preflight
-from cw_snapshot.snapshot.timing import gpu_copy
+from cw_snapshot.snapshot.timing import gpu_copy_limit
 
 _UP = timedelta(seconds=60)
 _FREEZE = "freeze 600000"
@@ -34,41 +33,41 @@ def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
     if not ranks.pids:
         raise StepFailedError("no process made its communicator through libcwnccl.so")
     _cut(ranks)
-    statuses = ranks.tell("down")
+    statuses = ranks.send("down")
     while any(status["state"] == "going-down" for status in statuses):
         time.sleep(POLL_SECONDS)
-        statuses = ranks.tell("status")
+        statuses = ranks.send("status")
     if any(status["state"] != "down" or status["why"] for status in statuses):
-        raise StepFailedError("; ".join(described(statuses)))
+        raise StepFailedError("; ".join(describe_statuses(statuses)))
     facts["down_seconds"] = round(time.monotonic() - begun, 3)
     time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
-    facts["left_while_down"] = list(map(str, nccl_findings.left(tree)))
+    facts["left_while_down"] = list(map(str, nccl_findings.after_teardown(tree)))
     yield
     begun = time.monotonic()
-    if failed := ranks.up(deadlines.nccl_resumed(_UP)):
-        raise StepFailedError("; ".join(described(failed)))
+    if failed := ranks.resume(deadlines.nccl_resumed(_UP)):
+        raise StepFailedError("; ".join(describe_statuses(failed)))
     facts["up_seconds"] = round(time.monotonic() - begun, 3)
 
 
 def _cut(ranks: NcclRanks) -> None:
-    cut = Cut(_UP, _UP)
-    ranks.tell(_FREEZE)
+    cut = QuiesceSearch(_UP, _UP)
+    ranks.send(_FREEZE)
     while True:
-        told = cut({"": {"statuses": ranks.tell("status")}}, time.monotonic())[""]
-        if told["step"] in (Step.RETRY, Step.FAIL):
+        told = cut({"": {"statuses": ranks.send("status")}}, time.monotonic())[""]
+        if told["step"] in (QuiesceStep.RETRY, QuiesceStep.FAIL):
             raise StepFailedError("the ranks reached no cut")
-        if told["step"] == Step.ARM:
-            ranks.tell(f"arm {_UP.seconds * 1000}", told["values"])
+        if told["step"] == QuiesceStep.ARM:
+            ranks.send(f"arm {_UP.seconds * 1000}", told["values"])
             return
-        ranks.tell(told["step"], told["values"])
+        ranks.send(told["step"], told["values"])
         time.sleep(POLL_SECONDS)
 
 
 def hold(tree: Tree, log: Path, facts: Facts) -> None:
     """Lock, checkpoint, restore and unlock."""
-    pids = CudaBackend.find(preflight.gather(tree))
+    pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
-    gpu, limit = CudaBackend(pids, log), gpu_copy(facts["before"]["gpu_bytes"])
+    gpu, limit = CudaBackend(pids, log), gpu_copy_limit(facts["before"]["gpu_bytes"])
     try:
         for name, step in (("prepared", gpu.prepare), ("locked", gpu.lock), ("held", gpu.checkpoint)):
             step(limit)

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.cli.base.streams import Output
+from cw_snapshot.cli.base.streams import CommandOutput
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.settings import Settings, load_settings
-from cw_snapshot.coordinator.state import make_private, require_root
+from cw_snapshot.coordinator.state import make_private_dir, require_root
 from cw_snapshot.coordinator.state_permissions import secure_state_dir
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
 from cw_snapshot.errors.base import EXIT_MEANING
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def importing() -> Iterator[None]:
+def heavy_imports() -> Iterator[None]:
     """For the large imports that a command's help must not pay for. As in cli/entry.py, an interrupt waits
     for their end, and the garbage collector never searches what they made."""
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -50,7 +50,7 @@ def importing() -> Iterator[None]:
 
 
 @dataclass(slots=True)
-class Context:
+class CommandContext:
     """What every command gets: settings, and the resources they name."""
 
     settings: Settings
@@ -60,19 +60,19 @@ class Context:
 
     def store(self) -> JobRecords:
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-        from cw_snapshot.coordinator.records.jobs.user_view import OwnJobs
+        from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 
         require_root()
-        secure_state_dir(make_private(self.settings.state_dir))
-        if (uid := caller_context.ordinary_user()) is not None:
-            return OwnJobs(self.settings.state_dir, uid)
+        secure_state_dir(make_private_dir(self.settings.state_dir))
+        if (uid := caller_context.ordinary_uid()) is not None:
+            return UserJobRecords(self.settings.state_dir, uid)
         return JobRecords(self.settings.state_dir)
 
     def repository(self) -> Repository:
         from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
         from cw_snapshot.coordinator.open_repository import open_repository
         from cw_snapshot.coordinator.records import audit
-        from cw_snapshot.coordinator.records.user_repository import OwnSnapshots
+        from cw_snapshot.coordinator.records.user_repository import UserRepository
         from cw_snapshot.storage.errors import KeyNeededError
 
         require_root()
@@ -82,10 +82,10 @@ class Context:
             if not can_ask():
                 raise
             repository = open_repository(self.settings, [ask_passphrase(str(self.settings.repository))])
-        if (uid := caller_context.ordinary_user()) is not None:
-            repository = OwnSnapshots(repository, uid)
+        if (uid := caller_context.ordinary_uid()) is not None:
+            repository = UserRepository(repository, uid)
         repository.warn = lambda problem: note(f"warning: {problem}")
-        return audit.watch(self.settings, repository)
+        return audit.audit_deletions(self.settings, repository)
 
     def cluster(self) -> Cluster:
         from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
@@ -97,22 +97,22 @@ class Context:
 
     def emit(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
         """Print a result that the exit status also conveys: one JSON document, or what `text` prints."""
-        self.only_report()
+        self.mark_output_optional()
         self.answer(name, document, text)
 
-    def hand_over(self, result: object) -> None:
+    def set_api_result(self, result: object) -> None:
         """Set what a caller of the Python API gets, in place of the document printed before."""
-        if (output := click.get_current_context().find_object(Output)) is not None:
+        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
             output.result = result
 
-    def only_report(self) -> None:
+    def mark_output_optional(self) -> None:
         """Mark the output as safe to lose, because the exit status conveys the same."""
-        if (output := click.get_current_context().find_object(Output)) is not None:
+        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
             output.reports = True
 
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
         """Print what was asked for: the command fails when that can't be written."""
-        self.hand_over(document)
+        self.set_api_result(document)
         if self.json:
             click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
         else:
@@ -124,7 +124,7 @@ def note(message: str) -> None:
     click.echo(_printable_lines(message), err=True)
 
 
-def warn_of_conditions(repository: Repository) -> None:
+def warn_if_no_conditional_writes(repository: Repository) -> None:
     """Warn that the repository's store ignores conditional writes."""
     if not repository.config.conditional_writes:
         note(
@@ -137,7 +137,7 @@ def _printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
 
 
-class Command(click.Command):
+class CliCommand(click.Command):
     """A command whose help ends with its exit status."""
 
     exit_codes: Sequence[ExitCode] = ()
@@ -176,14 +176,14 @@ class Command(click.Command):
 def command(
     name: str,
     *codes: ExitCode,
-    cls: type[Command] = Command,
+    cls: type[CliCommand] = CliCommand,
     meanings: Mapping[ExitCode, str] | None = None,
     **attributes: Any,
-) -> Callable[[Callable[..., Any]], Command]:
+) -> Callable[[Callable[..., Any]], CliCommand]:
     """Decorator of a command function; `codes` are the exit codes beyond 0, 1, 2 and 9, `meanings`
     what some of them mean for it in particular."""
 
-    def decorate(function: Callable[..., Any]) -> Command:
+    def decorate(function: Callable[..., Any]) -> CliCommand:
         made = click.command(name, cls=cls, **attributes)(function)
         made.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
         made.meanings = {**EXIT_MEANING, **(meanings or {})}
@@ -193,7 +193,7 @@ def command(
 
 
 def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Flags that override settings, and --json. They arrive in the command as a :class:`Context`."""
+    """Flags that override settings, and --json. They arrive in the command as a :class:`CommandContext`."""
     known: dict[str, Callable[[Callable[..., Any]], Callable[..., Any]]] = {
         "repository": click.option(
             "--repo", "repository", metavar="URL", help="The repository: a path or s3://BUCKET/PREFIX."
@@ -237,11 +237,11 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
             overrides = {n: values.pop(n) for n in (*names, "state_dir")}
             config = values.pop("config")
             as_json = values.pop("json")
-            if (output := click.get_current_context().find_object(Output)) is not None:
+            if (output := click.get_current_context().find_object(CommandOutput)) is not None:
                 output.as_json = as_json
                 if os.geteuid() != 0 and (status := _ask_agent(output)) is not None:
                     return status
-            context = Context(load_settings(os.environ, overrides, config), as_json, config)
+            context = CommandContext(load_settings(os.environ, overrides, config), as_json, config)
             if os.geteuid() == 0:
                 secure_state_dir(context.settings.state_dir)
             return function(context, **values)
@@ -259,7 +259,7 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
     return decorate
 
 
-def _ask_agent(output: Output) -> int | None:
+def _ask_agent(output: CommandOutput) -> int | None:
     """Run an ordinary user's command through the agent; None if that is not possible."""
     from cw_snapshot.cli.base import user_client, user_rules
 

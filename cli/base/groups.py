@@ -10,7 +10,7 @@ import click
 from click.shell_completion import CompletionItem
 
 
-class Group(click.Group):
+class CommandGroup(click.Group):
     """A group whose help ends with a pointer to the exit statuses."""
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -29,7 +29,7 @@ class Group(click.Group):
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
 
-class FileGroup(Group):
+class LazyGroup(CommandGroup):
     """A group whose commands live in separate files and are imported on demand.
 
     :param summaries: each command's name and a line about it, in the order of the help. The command `NAME` is

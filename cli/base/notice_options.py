@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from cw_snapshot.cli.base.command import note
-from cw_snapshot.coordinator.resume.preemption import Notice
+from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
 from cw_snapshot.errors import UsageError
 
 _GRACE = "30s"
@@ -28,12 +28,12 @@ def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., An
     return decorate
 
 
-def notice_of(name: str | None, grace: str | None) -> Notice | None:
+def notice_of(name: str | None, grace: str | None) -> PreemptionNotice | None:
     """Build the notice from the options and start listening for the signal."""
     if name is None:
         if grace is not None:
             raise UsageError(what="--grace needs --on-signal")
         return None
-    notice = Notice.parse(name, grace or _GRACE, note)
+    notice = PreemptionNotice.parse(name, grace or _GRACE, note)
     notice.listen()
     return notice

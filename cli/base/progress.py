@@ -34,14 +34,14 @@ def _bar() -> Progress:
     )
 
 
-class Display:
+class TerminalProgress:
     """Shows phases, with progress for those that count bytes."""
 
     def __init__(self) -> None:
         self._bar = _bar() if sys.stderr.isatty() else None
         self._task: TaskID | None = None
 
-    def __enter__(self) -> Display:
+    def __enter__(self) -> TerminalProgress:
         if self._bar is not None:
             self._bar.start()
         return self

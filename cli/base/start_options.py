@@ -10,14 +10,14 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import Context, absolute, note
+from cw_snapshot.cli.base.command import CommandContext, absolute, note
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.coordinator import caller_context, slurm_allocation
 from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
 from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.coordinator.records.jobs.local import check_identity, parse_labels
+from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration, parse_variables
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
@@ -66,7 +66,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(function)
     def with_request(
-        context: Context,
+        context: CommandContext,
         job_id: str,
         labels: tuple[str, ...],
         nproc_per_node: int | None,
@@ -82,13 +82,13 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
         folder = Path()
-        if around := caller_context.surroundings:
+        if around := caller_context.current:
             user, folder = (
-                str(caller_context.ordinary_user()),
+                str(caller_context.ordinary_uid()),
                 Path(f"/proc/self/fd/{around.folder}").readlink(),
             )
         request = StartRequest(
-            job=check_identity("job id", job_id),
+            job=check_name("job id", job_id),
             command=cmd,
             labels=parse_labels(labels),
             nproc_per_node=nproc_per_node,
@@ -97,7 +97,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             gpu=gpu,
             stdin=input_of(),
             pass_env=passed,
-            lease=None if lease is None else _term(lease, on_nodes=others["nodes"] is not None),
+            lease=None if lease is None else _parse_lease(lease, on_nodes=others["nodes"] is not None),
             strict=context.settings.strict_start,
             findings=_slurm_findings(context, others["nodes"]),
         )
@@ -109,8 +109,8 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return made
 
 
-def _slurm_findings(context: Context, nodes: list[str] | None) -> list[Finding]:
-    number = slurm_allocation.labels_here({}, caller_environment()).get(slurm_allocation.JOB)
+def _slurm_findings(context: CommandContext, nodes: list[str] | None) -> list[Finding]:
+    number = slurm_allocation.with_allocation_labels({}, caller_environment()).get(slurm_allocation.JOB_LABEL)
     if not (nodes and number and context.settings.ask_slurm):
         return []
     from cw_snapshot.coordinator.schedulers import slurm_start_check
@@ -118,7 +118,7 @@ def _slurm_findings(context: Context, nodes: list[str] | None) -> list[Finding]:
     return slurm_start_check.findings(number, nodes)
 
 
-def _term(text: str, *, on_nodes: bool) -> timedelta:
+def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
     if not on_nodes:
         raise UsageError(what="--lease is for jobs on nodes of a cluster; give --nodes too")
     try:
@@ -138,20 +138,20 @@ def _gpu_note(job: str, *, on_nodes: bool) -> str:
     return " ".join(["set for snapshots of its GPUs:", *added, f"({preload})"])
 
 
-def tell_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
+def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
     """Warn of what the record of a job that has just started keeps."""
     for line in start_findings.warnings(job, findings):
         note(line)
 
 
-def tell_start(request: StartRequest, *, on_nodes: bool) -> None:
+def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     """Report the variables set for a GPU job, and the variables and input that a job does not get."""
     if dropped := withheld(caller_environment(), request.pass_env):
         note(
             f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "
             "store. If it needs them, give --pass-env NAME or --pass-env 'AWS_*'"
         )
-    if odd := slurm_allocation.odd_variables(caller_environment()):
+    if odd := slurm_allocation.malformed_variables(caller_environment()):
         note(
             f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. Policies "
             "will lack its label or time limit"

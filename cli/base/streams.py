@@ -25,7 +25,7 @@ class OutputLostError(CwError):
     code = "output-lost"
 
 
-class _Sink(io.FileIO):
+class _NeverFailingFile(io.FileIO):
     """A descriptor whose writes never fail: it keeps the first error and discards later output."""
 
     failure: OSError | None = None
@@ -45,10 +45,10 @@ class _Sink(io.FileIO):
 
 
 @dataclass(slots=True)
-class Output:
+class CommandOutput:
     """The state of a command's stdout."""
 
-    sink: _Sink
+    sink: _NeverFailingFile
     reports: bool = False
     """True if the output only confirms the exit status; False if it is the command's whole purpose."""
     as_json: bool | None = None
@@ -73,18 +73,18 @@ class Output:
 def nobody_reads() -> bool:
     """Whether output is being discarded, so that a command that prints forever can stop."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    return isinstance(raw, _Sink) and raw.failure is not None
+    return isinstance(raw, _NeverFailingFile) and raw.failure is not None
 
 
-def make_streams_safe() -> Output:
+def make_streams_safe() -> CommandOutput:
     """Make printing safe: it raises no OSError and accepts every character."""
-    output = Output(_Sink(1, "w", closefd=False))
+    output = CommandOutput(_NeverFailingFile(1, "w", closefd=False))
     sys.stdout = _text(output.sink, sys.stdout)
-    sys.stderr = _text(_Sink(2, "w", closefd=False), sys.stderr, each_line=True)
+    sys.stderr = _text(_NeverFailingFile(2, "w", closefd=False), sys.stderr, each_line=True)
     return output
 
 
-def _text(sink: _Sink, like: Any, *, each_line: bool = False) -> io.TextIOWrapper:
+def _text(sink: _NeverFailingFile, like: Any, *, each_line: bool = False) -> io.TextIOWrapper:
     return io.TextIOWrapper(
         io.BufferedWriter(sink),
         encoding=getattr(like, "encoding", None) or "utf-8",

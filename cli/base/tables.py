@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
-_LEAST_LAST = 8
+_MIN_LAST_COLUMN = 8
 """The smallest useful width of the last column, in characters."""
 
 
@@ -26,7 +26,7 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else " " if c == "\t" else "?" for c in text)
 
 
-def cut(text: str, longest: int) -> str:
+def truncate(text: str, longest: int) -> str:
     """Truncate the text to the given number of characters."""
     return text if len(text) <= longest else text[: longest - 3] + "..."
 
@@ -37,7 +37,7 @@ def print_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     rows = [heads, *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-    fits = sum(widths[:-1]) + 2 * len(widths) + _LEAST_LAST <= room
+    fits = sum(widths[:-1]) + 2 * len(widths) + _MIN_LAST_COLUMN <= room
     for row in rows:
         line = "  ".join(map(str.ljust, row, widths)).rstrip()
-        print(cut(line, room) if fits else line)
+        print(truncate(line, room) if fits else line)

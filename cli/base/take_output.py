@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
-from cw_snapshot.snapshot.findings import Finding, Severity, label, together
+from cw_snapshot.snapshot.findings import Finding, Severity, label, merge_similar
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
-    from cw_snapshot.coordinator.node.operations.take_report import Collapsing, TreeReport
-    from cw_snapshot.snapshot.cost.predict import JobFacts, PauseParts, Prediction
+    from cw_snapshot.coordinator.node.operations.take_report import CollapseReport, TreeTakeReport
+    from cw_snapshot.snapshot.cost.predict import PauseParts, Prediction, TreeSize
 
 _LEAST_SHOWN = 50e-6
 """Parts of the pause shorter than this many seconds get no line."""
@@ -30,7 +30,7 @@ def _fine(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 0.01 else seconds_text(seconds)
 
 
-def _part_texts(facts: JobFacts, parts: PauseParts) -> Iterator[tuple[float, str]]:
+def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str]]:
     yield parts.base, "of any pause"
     yield parts.processes, f"{facts.processes} processes"
     yield parts.threads, f"{facts.threads} threads"
@@ -76,7 +76,7 @@ def plan_lines(p: Prediction) -> Iterator[str]:
     yield f"durable       after about {p.durable_seconds:.1f} s, at {rate}/s ({p.rates.source})"
 
 
-def collapse_lines(c: Collapsing, *, planned: bool) -> Iterator[str]:
+def collapse_lines(c: CollapseReport, *, planned: bool) -> Iterator[str]:
     done = c.collapse.to_json()
     pause = f"{seconds_text(c.pause_before)} -> {seconds_text(c.pause_after)}"
     if planned:
@@ -124,7 +124,7 @@ def print_plan(plan: TakePlan) -> None:
         _print_nodes_plan(plan)
 
 
-def print_tree_plan(report: TreeReport) -> None:
+def print_tree_plan(report: TreeTakeReport) -> None:
     p = report.predicted
     assert p is not None
     click.echo(f"job           {report.job}: {p.facts.processes} processes, {p.facts.threads} threads")
@@ -133,7 +133,7 @@ def print_tree_plan(report: TreeReport) -> None:
     if report.collapsing:
         for line in collapse_lines(report.collapsing, planned=True):
             click.echo(line)
-    for finding in together(report.findings):
+    for finding in merge_similar(report.findings):
         click.echo(f"{_severity(finding):<13} {printable(str(finding))}")
     if not report.findings:
         click.echo("findings      none")
@@ -156,7 +156,7 @@ def _print_nodes_plan(plan: TakePlan) -> None:
         pause, durable = seconds_text(p["pause_seconds"]), f"{p['durable_seconds']:.1f} s"
         rows.append([member, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)
-    found = [(member, finding) for member in plan.nodes for finding in together(plan.findings(member))]
+    found = [(member, finding) for member in plan.nodes for finding in merge_similar(plan.findings(member))]
     for member, finding in found:
         click.echo(f"{_severity(finding):<13} {member}: {printable(str(finding))}")
     if not found:
@@ -194,7 +194,7 @@ def print_report(report: TakeReport) -> None:
         click.echo(f"  recoverable from the nodes' caches after {seconds_text(report.recoverable_seconds)}")
 
 
-def print_tree_report(report: TreeReport) -> None:
+def print_tree_report(report: TreeTakeReport) -> None:
     if report.pause_seconds is None:
         click.echo(f"{report.snapshot}: job {report.job} was stopped after its snapshot was durable")
     else:

@@ -16,13 +16,13 @@ from dataclasses import asdict
 from pathlib import Path
 
 from cw_snapshot.cli.base.command import print_json_error
-from cw_snapshot.cli.base.streams import Output, nobody_reads
-from cw_snapshot.cli.base.user_rules import Request
+from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads
+from cw_snapshot.cli.base.user_rules import UserRequest
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.settings import USER_SOCKET, SettingsError, load_settings
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, warn
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 PACKET = 1 << 15
@@ -62,14 +62,14 @@ def find_socket() -> Path | None:
     return path if os.path.lexists(path) else None
 
 
-def ask(path: Path, words: list[str], output: Output) -> int:
+def ask(path: Path, words: list[str], output: CommandOutput) -> int:
     """Have the agent run a command; returns its exit status."""
     environment = dict(os.environ)
     if words[0] != "run":
         environment = {k: v for k, v in environment.items() if k.startswith(("CW_SNAPSHOT_", "SLURM_"))}
     elif input_of() != NO_INPUT:
-        warn("the job does not get the input of this command; its stdin is empty")
-    data = json.dumps(asdict(Request(words, environment, output.wanted))).encode()
+        warn_once("the job does not get the input of this command; its stdin is empty")
+    data = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
     output.reports = words[0] in (*CHANGING, "wait") and "--plan" not in words
     # The agent reads the limits for a new job from this process.
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
@@ -98,7 +98,7 @@ def _pass_signals_on(agent: socket.socket) -> None:
             signal.signal(number, interrupt)
 
 
-def _print_answer(agent: socket.socket, output: Output) -> int:
+def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
     result = bytearray()
     while True:
         try:

@@ -9,14 +9,14 @@ from typing import Any
 from cw_snapshot.cli.base import user_client as packets
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.connections import Limits
-from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter
+from cw_snapshot.coordinator.shares.connections import SocketLimits
+from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotLimit
 from cw_snapshot.errors import CwError, LimitError
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0
 """How long a client may fetch none of its output: long enough for a pager."""
-WAITING = Limit(
+WAITING = SlotLimit(
     "waiting commands of a user", 64, 256, "end a `wait`, `run --wait` or `logs -f`; their jobs run on."
 )
 COMMANDS, ALL_COMMANDS = 16, 128
@@ -24,11 +24,13 @@ COMMANDS, ALL_COMMANDS = 16, 128
 _KINDS = {"take": "`take`", "stop": "`stop`", "status": "`status` and `ps`", "other": "other"}
 
 
-def limits(settings: Settings) -> Limits:
+def limits(settings: Settings) -> SocketLimits:
     kinds = {
-        kind: Limit(f"{name} commands of a user", COMMANDS, ALL_COMMANDS) for kind, name in _KINDS.items()
+        kind: SlotLimit(f"{name} commands of a user", COMMANDS, ALL_COMMANDS) for kind, name in _KINDS.items()
     }
-    return Limits(kinds | {"waiting": WAITING}, refusal, RateLimiter("user_requests", settings.user_requests))
+    return SocketLimits(
+        kinds | {"waiting": WAITING}, refusal, RateLimiter("user_requests", settings.user_requests)
+    )
 
 
 def kind_of(command: str, values: Mapping[str, Any]) -> str:

@@ -39,7 +39,7 @@ class OnlyForRootError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class UserRequest:
     """A user's command."""
 
     words: list[str]
@@ -48,7 +48,7 @@ class Request:
     """For the Python API."""
 
     @classmethod
-    def parse(cls, data: bytes) -> Request:
+    def parse(cls, data: bytes) -> UserRequest:
         """:raises UsageError: it is none."""
         try:
             request = cls(**json.loads(data))

@@ -13,21 +13,21 @@ from dataclasses import dataclass, field
 
 import click
 
-from cw_snapshot.cli.manual.known_names import Kind, known_names
+from cw_snapshot.cli.manual.known_names import NameKind, known_names
 
 _KINDS = {
-    "job": Kind.JOB,
-    "job_id": Kind.JOB,
-    "operation": Kind.OPERATION,
-    "what": Kind.JOB | Kind.OPERATION,
-    **dict.fromkeys(("snapshot", "snapshots", "first", "second"), Kind.SNAPSHOT),
-    **dict.fromkeys(("node", "nodes", "sources", "destinations", "assume_dead"), Kind.NODE),
+    "job": NameKind.JOB,
+    "job_id": NameKind.JOB,
+    "operation": NameKind.OPERATION,
+    "what": NameKind.JOB | NameKind.OPERATION,
+    **dict.fromkeys(("snapshot", "snapshots", "first", "second"), NameKind.SNAPSHOT),
+    **dict.fromkeys(("node", "nodes", "sources", "destinations", "assume_dead"), NameKind.NODE),
 }
 """By the name of the parameter."""
 
 
 @dataclass(slots=True)
-class _Line:
+class _PartialCommandLine:
     """A command line up to the word under the cursor."""
 
     ctx: click.Context
@@ -70,7 +70,7 @@ class _Line:
 def complete(root: click.Group, words: Sequence[str]) -> list[str]:
     """The lines of the answer. The last of `words` is the one under the cursor."""
     *before, partial = words or [""]
-    line, kept = _Line(click.Context(root, **root.context_settings)), ""
+    line, kept = _PartialCommandLine(click.Context(root, **root.context_settings)), ""
     if not all(map(line.read, before)):
         return ["words"]
     if line.is_option(partial) and "=" in partial:

@@ -12,26 +12,26 @@ from pathlib import Path
 from threading import Thread
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
-from cw_snapshot.coordinator.records.index.entries import Index
-from cw_snapshot.coordinator.records.operation_records import by_age, is_part, read_record
+from cw_snapshot.coordinator.records.index.entries import JobIndex
+from cw_snapshot.coordinator.records.operation_records import is_node_part, operations_by_age, read_record
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.storage.given_path import given_path
 
-_PATIENCE = timedelta(seconds=2)
+_TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200
 """How many records of operations are read."""
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
 """Others may write to a repository, and bash puts a candidate on root's command line unquoted."""
 
 
-class Kind(Flag):
+class NameKind(Flag):
     JOB = auto()
     SNAPSHOT = auto()
     OPERATION = auto()
     NODE = auto()
 
 
-def known_names(kind: Kind, given: Mapping[str, str], patience: timedelta = _PATIENCE) -> list[str]:
+def known_names(kind: NameKind, given: Mapping[str, str], patience: timedelta = _TIMEOUT) -> list[str]:
     """The names that are found within `patience`: a mount may hang. Never raises.
 
     :param given: the options on the command line, by the name of the parameter.
@@ -52,27 +52,29 @@ def known_names(kind: Kind, given: Mapping[str, str], patience: timedelta = _PAT
     return sorted(set(found))
 
 
-def _names(kind: Kind, settings: Settings) -> Iterator[str]:
-    if Kind.OPERATION in kind:
+def _names(kind: NameKind, settings: Settings) -> Iterator[str]:
+    if NameKind.OPERATION in kind:
         yield "latest"
         yield from (folder.name for folder in _operations(settings))
-    if Kind.JOB in kind:
+    if NameKind.JOB in kind:
         yield from _jobs(settings.state_dir, "jobs", "/job.json")
         yield from _jobs(settings.state_dir, "cluster-jobs", ".json")
         yield from (job for job, _ in _stored(settings) or ())
-    if Kind.SNAPSHOT in kind:
+    if NameKind.SNAPSHOT in kind:
         yield from _snapshots(settings)
-    if Kind.NODE in kind and settings.cluster:
+    if NameKind.NODE in kind and settings.cluster:
         yield from read_cluster_file(settings.cluster)["nodes"]
 
 
 def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
-    folder, names = state_dir / kind, Index(state_dir, kind).recent()
+    folder, names = state_dir / kind, JobIndex(state_dir, kind).recent()
     return (name for name in names if (folder / f"{name}{suffix}").exists())
 
 
 def _operations(settings: Settings) -> list[Path]:
-    return [folder for folder in by_age(settings.state_dir) if not is_part(folder.name)][-_NEWEST:]
+    return [folder for folder in operations_by_age(settings.state_dir) if not is_node_part(folder.name)][
+        -_NEWEST:
+    ]
 
 
 def _stored(settings: Settings) -> set[tuple[str, str]] | None:

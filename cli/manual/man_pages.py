@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from cw_snapshot.cli.base.command import Command
+from cw_snapshot.cli.base.command import CliCommand
 from cw_snapshot.errors.base import EXIT_MEANING
 
 _LITERAL = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "~": r"\(ti", "^": r"\(ha"})
@@ -63,7 +63,7 @@ def _page(ctx: click.Context, summary: str, version: str) -> Iterator[str]:
         else:
             yield _text(" ".join(paragraph.split()))
     yield from _table("OPTIONS", filter(None, (p.get_help_record(ctx) for p in command.get_params(ctx))))
-    if isinstance(command, Command):
+    if isinstance(command, CliCommand):
         yield from _table("EXIT STATUS", command.exit_statuses())
     else:
         yield from _table("COMMANDS", ((f"{_name(child)}(1)", about) for child, about in _children(ctx)))

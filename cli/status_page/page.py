@@ -5,17 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
-from cw_snapshot.cli.base.tables import cut, size_text
+from cw_snapshot.cli.base.tables import size_text, truncate
 from cw_snapshot.cli.status_page.markup import CSP, SCRIPT, STYLE, Html, tag
-from cw_snapshot.coordinator.inspect.overview import Overview
+from cw_snapshot.coordinator.inspect.overview import StatusOverview
 from cw_snapshot.coordinator.inspect.remote_status import RECENT
-from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict
+from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
 
 _TITLES = {
-    Level.RISK: "At risk",
-    Level.WATCH: "Worth a look",
-    Level.SAFE: "Protected",
-    Level.OVER: "Not running here",
+    RiskLevel.RISK: "At risk",
+    RiskLevel.WATCH: "Worth a look",
+    RiskLevel.SAFE: "Protected",
+    RiskLevel.OVER: "Not running here",
 }
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
@@ -25,7 +25,7 @@ _PROBLEMS = 3
 """How many problems show without a click."""
 
 
-def render(found: Overview) -> bytes:
+def render(found: StatusOverview) -> bytes:
     """The page, in UTF-8."""
     level, headline = _headline(found)
     head = tag(
@@ -88,30 +88,30 @@ def _cost(node_seconds: float) -> str:
     return f"{hours:,.1f} node-hours" if hours >= 1 else f"{hours * 60:.1f} node-minutes"
 
 
-def _headline(found: Overview) -> tuple[Level, str]:
+def _headline(found: StatusOverview) -> tuple[RiskLevel, str]:
     levels = [verdict.level for verdict in found.jobs]
-    if found.unread and Level.RISK not in levels:
-        return Level.WATCH, "Some facts are missing"
-    worst = min(levels, default=Level.OVER)
-    if worst is Level.OVER:
+    if found.unread and RiskLevel.RISK not in levels:
+        return RiskLevel.WATCH, "Some facts are missing"
+    worst = min(levels, default=RiskLevel.OVER)
+    if worst is RiskLevel.OVER:
         return worst, "No job runs here"
     return worst, f"{_count(levels.count(worst), 'job')} {_TITLES[worst].lower()}"
 
 
-def _problems(found: Overview) -> Iterator[Html]:
-    if lines := [tag("p", cut(line, _LONGEST)) for line in found.unread]:
+def _problems(found: StatusOverview) -> Iterator[Html]:
+    if lines := [tag("p", truncate(line, _LONGEST)) for line in found.unread]:
         rest = lines[_PROBLEMS:]
         more = tag("details", tag("summary", f"{len(rest)} more"), *rest) if rest else ""
         yield tag("section.notice.watch", tag("h2", "Could not read"), *lines[:_PROBLEMS], more, id="unread")
     if found.prune_failure:
-        yield tag("section.notice.watch", tag("h2", "Pruning fails"), cut(found.prune_failure, _LONGEST))
+        yield tag("section.notice.watch", tag("h2", "Pruning fails"), truncate(found.prune_failure, _LONGEST))
 
 
 def _figure(label: str, value: str, remark: str) -> Html:
     return tag("span.figure", tag("small.label", label), tag("b", value), tag("small", remark))
 
 
-def _totals(found: Overview) -> Html:
+def _totals(found: StatusOverview) -> Html:
     live = [verdict for verdict in found.jobs if verdict.job.may_run]
     unknown = sum(verdict.loss is None for verdict in live)
     cost = "unknown" if live and unknown == len(live) else _cost(sum(v.node_seconds for v in live))
@@ -121,7 +121,7 @@ def _totals(found: Overview) -> Html:
         "section.totals",
         _figure("A failure now would cost", cost, remark),
         _figure(
-            "Protected", f"{sum(v.level is Level.SAFE for v in live):,} of {len(live):,}", "running jobs"
+            "Protected", f"{sum(v.level is RiskLevel.SAFE for v in live):,} of {len(live):,}", "running jobs"
         ),
         _figure(
             "Failed in 24 h", f"{sum(op.failed for op in ended):,} of {len(ended):,}", "recorded operations"
@@ -129,7 +129,7 @@ def _totals(found: Overview) -> Html:
     )
 
 
-def _running(found: Overview) -> Iterator[Html]:
+def _running(found: StatusOverview) -> Iterator[Html]:
     rows = [
         tag(
             "p.operation",
@@ -153,17 +153,17 @@ def _running(found: Overview) -> Iterator[Html]:
         yield tag("section", tag("h2", "Running operations"), tag("div.card", *rows), id="running")
 
 
-def _events(job: JobFacts) -> list[Event]:
+def _events(job: JobOverview) -> list[TimelineEvent]:
     """Newest first. A take that succeeded appears as its snapshot."""
     others = [op for op in job.operations if op.failed or not (op.runs or op.kind == "take")]
     return sorted([*(job.snapshots or []), *others[-RECENT:]], key=lambda event: event.at)[::-1]
 
 
-def _jobs(found: Overview) -> Iterator[Html]:
+def _jobs(found: StatusOverview) -> Iterator[Html]:
     if not found.jobs:
         yield tag("p", "Start a job with ", tag("code", "cw-snapshot run -- COMMAND"))
         return
-    current = [v for v in found.jobs if v.level is not Level.OVER] or found.jobs
+    current = [v for v in found.jobs if v.level is not RiskLevel.OVER] or found.jobs
     oldest = max(max([v.loss or 0, *(found.at - e.at for e in _events(v.job))]) for v in current)
     window = next((window for window in _WINDOWS if window >= oldest), _WINDOWS[-1])
     keys = {
@@ -184,12 +184,12 @@ def _jobs(found: Overview) -> Iterator[Html]:
         if rows := [_job(verdict, found.at, window) for verdict in found.jobs if verdict.level is level]:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
-        if level is Level.RISK:
+        if level is RiskLevel.RISK:
             yield from _running(found)
     yield tag("p.dim", "No job matches.", id="nothing", hidden="")
 
 
-def _job(verdict: Verdict, now: float, window: int) -> Html:
+def _job(verdict: Risk, now: float, window: int) -> Html:
     job, newest, events = verdict.job, verdict.job.newest, _events(verdict.job)
     nodes = _count(len(job.nodes), "node") if job.nodes else ""
     about = " · ".join(filter(None, (job.state, nodes, job.story.policy and f"policy {job.story.policy}")))
@@ -210,7 +210,7 @@ def _job(verdict: Verdict, now: float, window: int) -> Html:
     return tag("details.job", summary, more, id=f"job-{job.id}")
 
 
-def _timeline(events: Sequence[Event], loss: float | None, now: float, window: int) -> Html:
+def _timeline(events: Sequence[TimelineEvent], loss: float | None, now: float, window: int) -> Html:
     def x(at: float) -> float:
         return round(100 * min(1, max(0, 1 - (now - at) / window)), 1)
 
@@ -232,7 +232,7 @@ def _timeline(events: Sequence[Event], loss: float | None, now: float, window: i
     return tag("svg", *marks, role="img", aria_label=label)
 
 
-def _facts(job: JobFacts, now: float) -> Iterator[Html]:
+def _facts(job: JobOverview, now: float) -> Iterator[Html]:
     story = job.story
     facts = {
         **{f"Last {task}": why for task, why in story.failing.items()},
@@ -246,14 +246,14 @@ def _facts(job: JobFacts, now: float) -> Iterator[Html]:
     }
     for name, value in facts.items():
         if value:
-            yield from (tag("dt", name), tag("dd", cut(value, _LONGEST)))
+            yield from (tag("dt", name), tag("dd", truncate(value, _LONGEST)))
 
 
-def _history(events: Sequence[Event]) -> Html:
+def _history(events: Sequence[TimelineEvent]) -> Html:
     rows = [tag("tr", *(tag("th", t) for t in ("Time (UTC)", "Pause", "Memory", "Written", "Event")))]
     for event in events:
         what = tag("b.failed", f"{event.kind}: {event.outcome}") if event.failed else event.kind
-        text = tag("p", cut(event.text, _LONGEST)) if event.text else ""
+        text = tag("p", truncate(event.text, _LONGEST)) if event.text else ""
         cells = (_utc(event.at)[5:], _pause(event.pause), _size(event.seen), _size(event.stored))
         last = tag("td", what, " ", tag("code", event.id), text)
         rows.append(tag("tr", *(tag("td", cell) for cell in cells), last))

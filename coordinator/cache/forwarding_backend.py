@@ -12,7 +12,7 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.pages import Bytes
 
 
-class Forwarding(Backend):
+class ForwardingBackend(Backend):
     """Passes everything on to the store at `url`, which it opens only when needed."""
 
     def __init__(self, url: str) -> None:
@@ -44,7 +44,7 @@ class Forwarding(Backend):
     def check_writable(self) -> None:
         self._store().check_writable()
 
-    def abandoned_when(self, stopped: Callable[[], bool]) -> Self:
+    def with_cancellation(self, stopped: Callable[[], bool]) -> Self:
         view = copy(self)
-        view._store = cache(lambda: self._store().abandoned_when(stopped))
+        view._store = cache(lambda: self._store().with_cancellation(stopped))
         return view

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import make_private, write_json
+from cw_snapshot.coordinator.state import make_private_dir, write_json
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, other_writers, refuse_foreign_links
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -43,7 +43,7 @@ class CacheFullError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _checked(name: str, form: re.Pattern[str]) -> str:
+def _file_name(name: str, form: re.Pattern[str]) -> str:
     if not form.fullmatch(name):
         raise UsageError(what=f"{name[:200]!r} can't name anything in a cache")
     return name.replace("/", "_")
@@ -59,7 +59,7 @@ def _locked(folder: Path, how: int) -> Iterator[None]:
         os.close(fd)
 
 
-class Cache:
+class NodeCache:
     """Methods that write raise OSError or CwError.
 
     :param limit: bytes.
@@ -70,7 +70,7 @@ class Cache:
         self.limit = limit
 
     @classmethod
-    def of(cls, node: str, settings: Settings) -> Cache:
+    def of(cls, node: str, settings: Settings) -> NodeCache:
         """`cache_dir` may hold other things, so we only touch a folder of our own in it."""
         named = settings.cache_dir
         return cls(named / f"cw-cache-{node}" if named else settings.state_dir / "cache", settings.cache_size)
@@ -79,49 +79,49 @@ class Cache:
     def locked(self) -> Iterator[None]:
         """Needed to add, pin or remove a shelf, and to claim room."""
         refuse_foreign_links(self.folder)
-        if who := other_writers(make_private(self.folder).lstat()):
+        if who := other_writers(make_private_dir(self.folder).lstat()):
             raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
         with _locked(self.folder, fcntl.LOCK_EX):
             yield
 
-    def shelf(self, job: str, name: str) -> Shelf:
-        return Shelf(self, self.folder / _checked(job, _FOLDER) / _checked(name, _FOLDER))
+    def entry(self, job: str, name: str) -> CacheEntry:
+        return CacheEntry(self, self.folder / _file_name(job, _FOLDER) / _file_name(name, _FOLDER))
 
-    def shelves(self, job: str | None = None) -> list[Shelf]:
-        pattern = "*" if job is None else _checked(job, _FOLDER)
-        return [Shelf(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
+    def entries(self, job: str | None = None) -> list[CacheEntry]:
+        pattern = "*" if job is None else _file_name(job, _FOLDER)
+        return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
 
     def open(self, job: str, name: str) -> BufferedReader:
         """An object from any shelf of a job. :raises FileNotFoundError: none has it."""
-        for shelf in self.shelves(job):
+        for shelf in self.entries(job):
             with suppress(FileNotFoundError):
                 return shelf.path(name).open("rb")
         raise FileNotFoundError(f"{name} is not in the cache")
 
-    def used(self) -> int:
+    def used_bytes(self) -> int:
         """Bytes."""
-        return sum({s.st_ino: s.st_size for shelf in self.shelves() for _, s in shelf.files()}.values())
+        return sum({s.st_ino: s.st_size for shelf in self.entries() for _, s in shelf.files()}.values())
 
     def make_room(self, size: int) -> None:
         """With the lock: evict shelves that nobody relies on, those without a pin first."""
-        spare = [s for s in self.shelves() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
+        spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
         spare.sort(key=lambda shelf: (shelf.pinned, shelf.name))
-        while self.used() + size > self.limit:
+        while self.used_bytes() + size > self.limit:
             if not spare or size > self.limit:
                 raise CacheFullError(limit=self.limit >> 20)
             spare.pop(0).remove()
 
 
-class Shelf:
+class CacheEntry:
     """What a node keeps of one take."""
 
-    def __init__(self, cache: Cache, folder: Path) -> None:
+    def __init__(self, cache: NodeCache, folder: Path) -> None:
         self._cache = cache
         self.folder = folder
         self.job, self.name = folder.parts[-2:]
 
     def path(self, name: str) -> Path:
-        return self.folder / _checked(name, _OBJECT)
+        return self.folder / _file_name(name, _OBJECT)
 
     def files(self) -> Iterator[tuple[str, os.stat_result]]:
         with suppress(FileNotFoundError), os.scandir(self.folder) as entries:
@@ -135,11 +135,11 @@ class Shelf:
         return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def in_use(self) -> Iterator[None]:
         """Create the shelf if necessary, and keep it from being removed."""
         with self._cache.locked():
-            make_private(self.folder.parent)
-            fd = os.open(make_private(self.folder), os.O_RDONLY | os.O_DIRECTORY)
+            make_private_dir(self.folder.parent)
+            fd = os.open(make_private_dir(self.folder), os.O_RDONLY | os.O_DIRECTORY)
             fcntl.flock(fd, fcntl.LOCK_SH)
         try:
             yield
@@ -167,9 +167,9 @@ class Shelf:
         finally:
             partial.unlink(missing_ok=True)
 
-    def adopt(self, name: str, size: int) -> bool:
+    def link_existing(self, name: str, size: int) -> bool:
         """Link an object from another shelf of the job. Returns whether this one has it now."""
-        for shelf in [self, *self._cache.shelves(self.job)]:
+        for shelf in [self, *self._cache.entries(self.job)]:
             with suppress(FileNotFoundError, FileExistsError):
                 if shelf.path(name).stat().st_size == size:
                     if shelf is not self:
@@ -200,7 +200,7 @@ class Shelf:
     def flags(self) -> list[str]:
         return [flag for flag in FLAGS if (self.folder / flag).exists()]
 
-    def flag(self, flag: str) -> None:
+    def set_flag(self, flag: str) -> None:
         (self.folder / flag).touch(0o600)
 
     def remove(self) -> None:

@@ -16,9 +16,9 @@ from datetime import timedelta
 
 import numpy as np
 
-from cw_snapshot.coordinator.cache.node_cache import Cache
+from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
-from cw_snapshot.coordinator.protocol.encrypted_connection import SealedConnection
+from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.errors import CwError
 
 _HELLO = struct.Struct("10s64s")
@@ -32,7 +32,7 @@ _HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
 class CacheServer:
     """Serves a cache on a free port of `host`, until the process ends."""
 
-    def __init__(self, cache: Cache, host: str) -> None:
+    def __init__(self, cache: NodeCache, host: str) -> None:
         self._cache = cache
         self._secret = secrets.token_bytes(32)
         family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
@@ -52,13 +52,13 @@ class CacheServer:
             if version != _VERSION:
                 return
             job = padded.rstrip(b"\0").decode()
-            sealed = SealedConnection(link, self.key(job), _FRAME, HANDSHAKE)
+            sealed = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
             self._acceptor.trust(link)
             with link:
                 while True:
                     self._answer(link, sealed, job)
 
-    def _answer(self, link: socket.socket, sealed: SealedConnection, job: str) -> None:
+    def _answer(self, link: socket.socket, sealed: EncryptedConnection, job: str) -> None:
         request = bytes(sealed.receive()[1])
         offset, length = _RANGE.unpack_from(request)
         with suppress(FileNotFoundError), self._cache.open(job, request[_RANGE.size :].decode()) as file:
@@ -79,7 +79,7 @@ def _receive(link: socket.socket, length: int) -> memoryview:
     return data
 
 
-class Peer:
+class CachePeer:
     """One job's objects in another node's cache. Thread-safe.
 
     :param key: in hex.
@@ -87,7 +87,7 @@ class Peer:
 
     def __init__(self, job: str, host: str, port: int, key: str) -> None:
         self._job, self._address, self._key = job, (host, port), bytes.fromhex(key)
-        self._idle: list[tuple[socket.socket, SealedConnection]] = []
+        self._idle: list[tuple[socket.socket, EncryptedConnection]] = []
         self.failed = False
         """The last request got no answer."""
 
@@ -109,13 +109,13 @@ class Peer:
             raise FileNotFoundError(f"{name} is not in the cache")
         return data
 
-    def _connection(self) -> tuple[socket.socket, SealedConnection]:
+    def _connection(self) -> tuple[socket.socket, EncryptedConnection]:
         with suppress(IndexError):
             return self._idle.pop()
         link = socket.create_connection(self._address, _HANDSHAKE.total_seconds())
         try:
             link.sendall(_HELLO.pack(_VERSION, self._job.encode()))
-            sealed = SealedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
+            sealed = EncryptedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
         except OSError:
             link.close()
             raise

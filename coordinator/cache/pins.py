@@ -10,14 +10,14 @@ from typing import Any
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
 
 SCHEMA = "cw-snapshot/cache-pin/1"
 
 
 @dataclass(frozen=True, slots=True)
-class Pin:
+class CachePin:
     job: str
     snapshot: str
     repository: str
@@ -31,7 +31,7 @@ class Pin:
     def ref(self) -> SnapshotRef:
         return SnapshotRef(self.job, self.snapshot)
 
-    def draft(self, sealer: Sealer) -> Commit:
+    def pending_commit(self, sealer: RepositoryCipher) -> Commit:
         """:raises IntegrityError: it is damaged, or of another repository."""
         return decode_commit(b64decode(self.small[self.ref.name]), self.ref, sealer)
 
@@ -40,7 +40,7 @@ class Pin:
         return {"schema": SCHEMA, "pin": body, "checksum": _checksum(body)}
 
     @classmethod
-    def from_json(cls, document: Any) -> Pin | None:
+    def from_json(cls, document: Any) -> CachePin | None:
         """None if it is damaged, or of another version."""
         try:
             intact = (document["schema"], document["checksum"]) == (SCHEMA, _checksum(document["pin"]))
@@ -54,12 +54,14 @@ def _checksum(body: Any) -> str:
 
 
 def config_and_keys(store: Backend) -> dict[str, str]:
-    """The objects that open a repository, for :attr:`Pin.small`."""
+    """The objects that open a repository, for :attr:`CachePin.small`."""
     names = [layout.CONFIG, *(found.name for found in store.list(layout.KEYS))]
     return {name: b64encode(store.get_range(name)).decode() for name in names}
 
 
-def keepers(nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]) -> list[str]:
+def choose_replica_nodes(
+    nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]
+) -> list[str]:
     """The two nodes that keep an object: those that have it, then those that need most of it, then the next
     in the ring, which spreads the copies evenly."""
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from cw_snapshot.coordinator.cache.forwarding_backend import Forwarding
-from cw_snapshot.coordinator.cache.node_cache import Cache
-from cw_snapshot.coordinator.cache.peers import Peer
+from cw_snapshot.coordinator.cache.forwarding_backend import ForwardingBackend
+from cw_snapshot.coordinator.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.cache.peers import CachePeer
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
@@ -24,7 +24,7 @@ _STORE = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Whereabouts:
+class CacheLocations:
     """Where a job's objects are cached; fit for JSON."""
 
     job: str
@@ -38,20 +38,20 @@ class Whereabouts:
     """The reader needs no other objects, so listings leave the store alone."""
 
 
-class NearestFirst(Forwarding):
+class NearestFirstBackend(ForwardingBackend):
     """Writes go to the store.
 
     :param node: this node, whose cache is `own`.
     """
 
-    def __init__(self, url: str, where: Whereabouts, node: str = "", own: Cache | None = None) -> None:
+    def __init__(self, url: str, where: CacheLocations, node: str = "", own: NodeCache | None = None) -> None:
         super().__init__(url)
         self.where = where
         self._node, self._own = node, own
         self._small = {name: b64decode(text) for name, text in where.small.items()}
         self._sizes = {name: size for name, (size, _) in where.objects.items()}
         self._sizes |= {name: len(data) for name, data in self._small.items()}
-        self._peers = {name: Peer(where.job, *peer) for name, peer in where.peers.items()}
+        self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
         self._only: Sequence[str] = ()
         self._lock = threading.Lock()
         self.source_bytes = {"cache": 0, "peers": 0, "store": 0}

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 
-from cw_snapshot.coordinator.cache.forwarding_backend import Forwarding
-from cw_snapshot.coordinator.cache.node_cache import Shelf
+from cw_snapshot.coordinator.cache.forwarding_backend import ForwardingBackend
+from cw_snapshot.coordinator.cache.node_cache import CacheEntry
 from cw_snapshot.coordinator.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
@@ -16,7 +16,7 @@ from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.pages import Bytes
 
 _UPLOADERS = 2
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 
 
 class CacheDamagedError(CwError):
@@ -29,26 +29,26 @@ class CacheDamagedError(CwError):
     exit_code = ExitCode.INTEGRITY
 
 
-class WriteBehind(Forwarding):
+class WriteBehindBackend(ForwardingBackend):
     """For one `TreeWriter`. Unlike other backends, nothing is durable before :meth:`drain` returns.
 
     The store still gets an index or manifest only after all packs before it. Once the cache fails, packs go
     straight to the store.
     """
 
-    def __init__(self, url: str, shelf: Shelf) -> None:
+    def __init__(self, url: str, shelf: CacheEntry) -> None:
         super().__init__(url)
         self._shelf = shelf
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
-        self._target = self._store().abandoned_when(self._closed.is_set)
+        self._target = self._store().with_cancellation(self._closed.is_set)
         self._pool = ThreadPoolExecutor(_UPLOADERS, "cw-behind", initializer=yield_to_job)
         self._uploads: dict[Future[None], int] = {}
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
         """Why the cache lacks something."""
-        self._in_cache(lambda: self._held.enter_context(shelf.held()))
+        self._try_cache(lambda: self._held.enter_context(shelf.in_use()))
 
-    def _in_cache(self, action: Callable[[], object]) -> bool:
+    def _try_cache(self, action: Callable[[], object]) -> bool:
         try:
             if not self.troubles:
                 action()
@@ -58,15 +58,15 @@ class WriteBehind(Forwarding):
         return False
 
     def put(self, name: str, data: Bytes) -> None:
-        cached = self._in_cache(lambda: self._shelf.put(name, data))
+        cached = self._try_cache(lambda: self._shelf.put(name, data))
         if not cached and self._failures:  # it can be neither recoverable nor durable
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
             kept = bytes(data)
-            self._later(lambda: self._target.put(name, kept), len(kept), in_order=True)
+            self._enqueue(lambda: self._target.put(name, kept), len(kept), in_order=True)
         elif cached:
             digest = layout.content_digest(data)
-            self._later(lambda: self._target.put(name, self._read(name, digest)), len(data), in_order=False)
+            self._enqueue(lambda: self._target.put(name, self._read(name, digest)), len(data), in_order=False)
         else:
             super().put(name, data)
 
@@ -84,9 +84,9 @@ class WriteBehind(Forwarding):
 
         with suppress(OSError):
             self._shelf.path(name).unlink()
-        self._later(delete, 0, in_order=True)
+        self._enqueue(delete, 0, in_order=True)
 
-    def _later(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
+    def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
         def run() -> None:
             wait(earlier)
             try:
@@ -105,7 +105,7 @@ class WriteBehind(Forwarding):
         :param progress: gets bytes done and total bytes; may raise to end the wait.
         """
         total = sum(self._uploads.values())
-        while (left := wait(self._uploads, _LOOK_SECONDS).not_done) and not self._failures:
+        while (left := wait(self._uploads, _POLL_SECONDS).not_done) and not self._failures:
             progress(total - sum(self._uploads[upload] for upload in left), total)
         if self._failures:
             raise self._failures[0]

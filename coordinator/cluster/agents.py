@@ -19,18 +19,18 @@ import grpc
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
-from cw_snapshot.coordinator.records.requester import origin, who
+from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.given_path import given_path
 
 SCHEMA = "cw-snapshot/cluster/1"
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
-CALL = timedelta(seconds=10)
+CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
 """A paused job may be waiting for the other nodes' answers."""
@@ -94,7 +94,7 @@ class Cluster:
 
     nodes: Mapping[str, str]
     """Name of each node, and HOST:PORT of its agent."""
-    identity: Identity
+    identity: TlsIdentity
     witnesses: Mapping[str, str] = field(default_factory=dict)
     """The nodes that keep new leases, in the same form."""
 
@@ -107,7 +107,7 @@ class Cluster:
             if data["schema"] != SCHEMA:
                 raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")
             names = ("authority", "certificate", "key")
-            identity = Identity(*(path.parent / given_path(str(data[name])) for name in names))
+            identity = TlsIdentity(*(path.parent / given_path(str(data[name])) for name in names))
             nodes = {str(name): str(address) for name, address in data["nodes"].items()}
         except OSError as error:
             raise ClusterFileError(path=path, why=error.strerror) from error
@@ -149,35 +149,35 @@ class AgentClient:
     def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
         self.node = node
         self.address = address
-        self.metadata = ((service.WHO, json.dumps(origin() | who())),)
+        self.metadata = ((service.WHO, json.dumps(origin() | identify_requester())),)
         # The certificate must be this node's, not just any from the same authority.
         name = ("grpc.ssl_target_name_override", node)
         # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
         options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
         self.channel = wait_for(_channel(address, credentials, options))
 
-    def describe(self, job: str = "", limit: timedelta = CALL) -> wire.NodeFacts:
+    def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT) -> wire.NodeFacts:
         """:param job: the node reports whether this job runs there, and its newest epoch."""
         facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
         return facts
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
-        facts: wire.JobFacts = self._call("Start", request, CALL)
+        facts: wire.JobFacts = self._call("Start", request, CALL_TIMEOUT)
         return facts
 
-    def job(self, job: str, tree: int, limit: timedelta = CALL) -> wire.JobFacts:
+    def job(self, job: str, tree: int, limit: timedelta = CALL_TIMEOUT) -> wire.JobFacts:
         facts: wire.JobFacts = self._call("Job", wire.JobQuery(job=job, tree=tree), limit)
         return facts
 
     def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
         """:param tail: start this many lines from the end; None to use `offset`."""
         request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
-        found: wire.LogBlock = self._call("Log", request, CALL)
+        found: wire.LogBlock = self._call("Log", request, CALL_TIMEOUT)
         return LogBlock(found.data, found.offset, found.ended, found.path)
 
     def links(self, job: str, tree: int) -> list[dict[str, Any]]:
         """See :func:`cw_snapshot.coordinator.node.monitoring.nic_usage.of_processes`."""
-        found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL)
+        found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL_TIMEOUT)
         processes: list[dict[str, Any]] = json.loads(found.processes)
         return processes
 
@@ -186,7 +186,7 @@ class AgentClient:
         request = wire.EndRequest(
             job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
         )
-        facts: wire.JobFacts = self._call("End", request, CALL + 2 * grace)
+        facts: wire.JobFacts = self._call("End", request, CALL_TIMEOUT + 2 * grace)
         return facts
 
     def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
@@ -196,12 +196,12 @@ class AgentClient:
         return facts
 
     def answer(self, standby: str, word: Mapping[str, Any]) -> None:
-        self._call("Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL)
+        self._call("Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL_TIMEOUT)
 
     def notice(self, job: str) -> None:
-        self._call("Notice", wire.JobQuery(job=job, tree=0), CALL)
+        self._call("Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)
 
-    def ask(self, topic: str, question: Mapping[str, Any], limit: timedelta = CALL) -> dict[str, Any]:
+    def ask(self, topic: str, question: Mapping[str, Any], limit: timedelta = CALL_TIMEOUT) -> dict[str, Any]:
         """See :mod:`cw_snapshot.coordinator.node.topics`."""
         reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
         return dict(json.loads(reply.json))
@@ -218,9 +218,9 @@ class AgentClient:
         try:
             return wait_for(called())
         except grpc.RpcError as error:
-            raise self.told(error) from error
+            raise self.error_of(error) from error
 
-    def told(self, error: grpc.RpcError) -> CwError:
+    def error_of(self, error: grpc.RpcError) -> CwError:
         """Convert a failed call into one of our errors."""
         call: Any = error  # grpc.aio errors carry the call's status
         details = call.details() or ""
@@ -228,10 +228,10 @@ class AgentClient:
             return remote_errors.from_text(details, self.node)
         if call.code() is grpc.StatusCode.UNIMPLEMENTED:
             return AgentTooOldError(node=self.node)
-        return NodeUnreachableError(node=self.node, address=self.address, why=_why(details))
+        return NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
 
 
-def _why(details: str) -> str:
+def _failure_reason(details: str) -> str:
     """gRPC's reason for an unanswered call, without its addresses and layers."""
     return details.rpartition("remote host: ")[2] or "no reason is given"
 

@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cache.pins import Pin
-from cw_snapshot.coordinator.cache.read_backend import Whereabouts
+from cw_snapshot.coordinator.cache.pins import CachePin
+from cw_snapshot.coordinator.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError
 
-BRIEFLY = timedelta(seconds=3)
+SHORT_TIMEOUT = timedelta(seconds=3)
 """For nodes that may be dead."""
 _AT_ONCE = 128
 
@@ -35,10 +35,10 @@ def ask_caches(
 
 
 @dataclass(slots=True)
-class Pinned:
+class PinnedSnapshot:
     """A snapshot that is pinned on at least one node."""
 
-    pin: Pin
+    pin: CachePin
     shelf: str
     nodes: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
@@ -46,7 +46,7 @@ class Pinned:
     """Its take still runs."""
 
 
-class Stock:
+class CacheInventory:
     """What some nodes have cached of a job, or of all jobs."""
 
     def __init__(self, cluster: Cluster, nodes: Iterable[str], job: str | None, limit: timedelta) -> None:
@@ -54,7 +54,7 @@ class Stock:
         self.limits: dict[str, int] = {}
         """Bytes, for the nodes that have a cache."""
         self.errors: dict[str, CwError] = {}
-        self.pinned: dict[str, Pinned] = {}
+        self.pinned: dict[str, PinnedSnapshot] = {}
         """By shelf."""
         self.unpinned: set[str] = set()
         """Shelves that no node has a readable pin for."""
@@ -79,8 +79,8 @@ class Stock:
         for one in shelf["objects"].items():
             if node not in self.having.setdefault(one, []):
                 self.having[one].append(node)
-        if pin := Pin.from_json(shelf["pin"]):
-            known = self.pinned.setdefault(shelf["name"], Pinned(pin, shelf["name"]))
+        if pin := CachePin.from_json(shelf["pin"]):
+            known = self.pinned.setdefault(shelf["name"], PinnedSnapshot(pin, shelf["name"]))
             known.nodes.append(node)
             known.flags.update(shelf["flags"])
             known.busy |= shelf["busy"]
@@ -89,12 +89,12 @@ class Stock:
             if shelf["pin"] is not None:
                 self.damaged.add(shelf["name"])
 
-    def missing(self, pin: Pin) -> list[str]:
+    def missing(self, pin: CachePin) -> list[str]:
         """The objects of a snapshot that none of the nodes has."""
         return [name for name, size in pin.objects.items() if (name, size) not in self.having]
 
-    def whereabouts(self, objects: Mapping[str, int]) -> Whereabouts:
+    def locations(self, objects: Mapping[str, int]) -> CacheLocations:
         """:param objects: bytes by name."""
         found = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
         peers = {node: self._peers[node] for _, nodes in found.values() for node in nodes}
-        return Whereabouts(self._job, peers, found)
+        return CacheLocations(self._job, peers, found)

@@ -17,14 +17,14 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotAmbiguousError, SnapshotNotFoundError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cluster.cache_inventory import Pinned, Stock
+    from cw_snapshot.coordinator.cluster.cache_inventory import CacheInventory, PinnedSnapshot
     from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 _IN_USE = "caches-in-use"
 
 
-def note_caches(settings: Settings) -> None:
+def mark_caches_in_use(settings: Settings) -> None:
     """From now on, commands of this machine ask the agents' caches."""
     with suppress(OSError):
         (settings.state_dir / _IN_USE).touch(0o600)
@@ -32,21 +32,21 @@ def note_caches(settings: Settings) -> None:
 
 def is_visible(commit: Commit) -> bool:
     """Ordinary users see only their own."""
-    uid = caller_context.ordinary_user()
+    uid = caller_context.ordinary_uid()
     return uid is None or owner_of_commit(commit) == of_uid(uid)
 
 
-def ordered_with(durable: Sequence[Commit], drafts: Sequence[Commit]) -> list[Commit]:
+def in_order_with_cached(durable: Sequence[Commit], drafts: Sequence[Commit]) -> list[Commit]:
     """As `in_order`. A take may not know of a draft, but a draft lists all that were durable before it."""
     from cw_snapshot.storage.catalog.order import in_order
-    from cw_snapshot.storage.catalog.repository import MOST_BEFORE
+    from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
 
     def placed(commit: Commit) -> Commit:
         earlier = (
             draft.snapshot
             for draft in drafts
             if commit.snapshot not in draft.before
-            and len(draft.before) < MOST_BEFORE
+            and len(draft.before) < MAX_PREDECESSORS
             and draft.incarnation <= commit.incarnation
         )
         return replace(commit, before=(*commit.before, *earlier))
@@ -55,12 +55,12 @@ def ordered_with(durable: Sequence[Commit], drafts: Sequence[Commit]) -> list[Co
     return [given[commit.ref] for commit in in_order([*map(placed, durable), *drafts], datetime.now(UTC))]
 
 
-class Drafts:
+class CachedSnapshots:
     """The pins of a job, or of all jobs, on the cluster's nodes."""
 
     def __init__(self, settings: Settings, job: str | None = None) -> None:
-        self._stock: Stock | None = None
-        self._pinned: list[Pinned] = []
+        self._stock: CacheInventory | None = None
+        self._pinned: list[PinnedSnapshot] = []
         self.notes: list[str] = []
         """About the caches that could not be asked."""
         if settings.cluster and (settings.cache_size or (settings.state_dir / _IN_USE).exists()):
@@ -69,8 +69,8 @@ class Drafts:
 
             try:
                 self._cluster = Cluster.load(settings.cluster)
-                self._stock = cache_inventory.Stock(
-                    self._cluster, self._cluster.nodes, job, cache_inventory.BRIEFLY
+                self._stock = cache_inventory.CacheInventory(
+                    self._cluster, self._cluster.nodes, job, cache_inventory.SHORT_TIMEOUT
                 )
             except CwError as error:
                 self.notes.append(f"the caches could not be asked: {error.message}")
@@ -88,7 +88,7 @@ class Drafts:
             assert self._stock is not None
             if not (DURABLE in one.flags or one.pin.ref in durable or self._stock.missing(one.pin)):
                 with suppress(IntegrityError):  # of another repository
-                    found.append(one.pin.draft(repository.sealer))
+                    found.append(one.pin.pending_commit(repository.sealer))
         bad = bad_snapshots(repository) if found else ()
         return [draft for draft in found if is_visible(draft) and draft.ref not in bad]
 
@@ -127,9 +127,9 @@ class Drafts:
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:
         """Remove these snapshots from the caches. Their copies in other repositories have the same ids."""
 
-        def meant(one: Pinned) -> bool:
+        def meant(one: PinnedSnapshot) -> bool:
             with suppress(IntegrityError):
-                return one.pin.ref in refs and is_visible(one.pin.draft(repository.sealer))
+                return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.sealer))
             return False
 
         self._remove(meant)
@@ -138,10 +138,10 @@ class Drafts:
         """Remove all."""
         self._remove(lambda _: True)
 
-    def _remove(self, meant: Callable[[Pinned], bool]) -> None:
+    def _remove(self, meant: Callable[[PinnedSnapshot], bool]) -> None:
         for one in filter(meant, self._pinned):
-            from cw_snapshot.coordinator.cluster.cache_inventory import BRIEFLY, ask_caches
+            from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, ask_caches
 
             question = {"step": "settle", "job": one.pin.job, "remove": [one.shelf]}
-            answers = ask_caches(self._cluster, dict.fromkeys(one.nodes, question), BRIEFLY)
+            answers = ask_caches(self._cluster, dict.fromkeys(one.nodes, question), SHORT_TIMEOUT)
             self.notes += [answer.message for answer in answers.values() if isinstance(answer, CwError)]

@@ -10,13 +10,13 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs, OpenMove
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode
 
 
-class MoveUndecidedError(CwError):
+class MigrationUndecidedError(CwError):
     """A move of job {job} was interrupted, and only {nodes} can say which side lives. The job stays paused
     until there is an answer.
 
@@ -29,10 +29,10 @@ class MoveUndecidedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class SettledMigration:
     """How a move ended."""
 
-    verdict: Verdict
+    verdict: MigrationOutcome
     waiting: list[str]
     """Nodes that have not confirmed that they carried it out."""
     dead: list[str]
@@ -40,21 +40,21 @@ class Settled:
 
 
 def settle(
-    jobs: ClusterJobs,
-    move: OpenMove,
+    jobs: ClusterJobStore,
+    move: OpenMigration,
     cluster: Cluster,
     *,
-    known: Verdict | None = None,
+    known: MigrationOutcome | None = None,
     assume_dead: Collection[str] = (),
-) -> Settled:
+) -> SettledMigration:
     """Learn the verdict, record it, and tell every node. The caller holds the job's lock.
 
     :param known: the verdict, if the caller knows it.
     :raises MoveUndecidedError: nobody who answers knows it.
     """
     with cluster.connect([node for node in move.nodes if node in cluster.nodes]) as clients:
-        verdict = Verdict(known or move.verdict or _learn(move, clients, assume_dead))
-        jobs.note_verdict(move, verdict)
+        verdict = MigrationOutcome(known or move.verdict or _learn_outcome(move, clients, assume_dead))
+        jobs.record_outcome(move, verdict)
         silent: list[str] = []
         dead = set(assume_dead)
         parked, deadline = list(clients), time.monotonic() + deadlines.GO.total_seconds()
@@ -63,18 +63,22 @@ def settle(
             silent += [n for n, a in answers.items() if isinstance(a, CwError) and n not in assume_dead]
             dead -= {n for n, a in answers.items() if not isinstance(a, CwError)}
             if parked := [n for n, a in answers.items() if not isinstance(a, CwError) and a.parked]:
-                time.sleep(deadlines.VERDICT_TRY.total_seconds() / 4)
+                time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
     if not silent and not parked:
-        jobs.close_move(move.job)
-    return Settled(verdict, silent + parked, sorted(dead))
+        jobs.close_migration(move.job)
+    return SettledMigration(verdict, silent + parked, sorted(dead))
 
 
-def _learn(move: OpenMove, clients: Mapping[str, AgentClient], assume_dead: Collection[str]) -> str:
+def _learn_outcome(
+    move: OpenMigration, clients: Mapping[str, AgentClient], assume_dead: Collection[str]
+) -> str:
     """A node writes a verdict down before it acts on it. So if the decider is dead and no living node knows
     one, no living tree has seen the destinations run, and the sources may resume."""
     answers = ask_all(
         {
-            node: partial(client.settle, move.operation, Verdict.ENDED if node == move.decider else None)
+            node: partial(
+                client.settle, move.operation, MigrationOutcome.ENDED if node == move.decider else None
+            )
             for node, client in clients.items()
         }
     )
@@ -83,23 +87,25 @@ def _learn(move: OpenMove, clients: Mapping[str, AgentClient], assume_dead: Coll
         return verdict
     if silent := [node for node in move.nodes if node not in told and node not in assume_dead]:
         evidence = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
-        raise MoveUndecidedError(job=move.job, nodes=", ".join(silent), node=silent[0], evidence=evidence)
-    return Verdict.ENDED
+        raise MigrationUndecidedError(
+            job=move.job, nodes=", ".join(silent), node=silent[0], evidence=evidence
+        )
+    return MigrationOutcome.ENDED
 
 
-def located(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster) -> ClusterJob:
+def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> ClusterJob:
     """The job's newest record, with the nodes it is on now. Settles a move whose command has died.
 
     :raises MoveUndecidedError: nobody can say.
     """
-    move = jobs.open_move(job.id)
+    move = jobs.open_migration(job.id)
     if move is not None and not move.verdict:
         try:
-            with jobs.alone(job.id):
-                if jobs.open_move(job.id) == move:
+            with jobs.lock(job.id):
+                if jobs.open_migration(job.id) == move:
                     settle(jobs, move, cluster)
         except BusyError:  # its command lives, but may lag behind the nodes
             with suppress(CwError), cluster.connect([move.decider]) as clients:
-                if clients[move.decider].settle(move.operation, None).verdict == Verdict.WENT:
+                if clients[move.decider].settle(move.operation, None).verdict == MigrationOutcome.WENT:
                     return move.job_after
     return jobs.find(job.id) or job

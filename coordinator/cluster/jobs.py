@@ -11,18 +11,24 @@ from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases, start_checks
-from cw_snapshot.coordinator.cluster.agents import CALL, Cluster, NodeUnreachableError, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.interrupted_migration import MoveUndecidedError, located
+from cw_snapshot.coordinator.cluster.agents import (
+    CALL_TIMEOUT,
+    Cluster,
+    NodeUnreachableError,
+    answers_of,
+    ask_all,
+)
+from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
-from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.resource_limits import callers_limits
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
 from cw_snapshot.snapshot.tuning import inherited
@@ -33,9 +39,9 @@ _ALL_NICS = "^lo,mgmt,docker,virbr"
 """For our net plugin, which would otherwise use only NCCL's interface."""
 _DEFAULT_PORT = 29400
 """torchrun's default (torch/distributed/run.py). Jobs have their own pid namespaces but share the network."""
-_LAST_WORD = timedelta(seconds=2)
+_OPTIONAL_NODE_TIMEOUT = timedelta(seconds=2)
 """Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
-_ASK = timedelta(seconds=5)
+_POLL_INTERVAL = timedelta(seconds=5)
 """How often to ask the nodes whether a job is still running."""
 
 
@@ -89,7 +95,7 @@ def refuse_if_running(
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
-    answers, slow = ask_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
+    answers, slow = describe_nodes_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
     _refuse_if_restored(job, answers, operation)
@@ -105,11 +111,11 @@ def refuse_if_running(
     return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
 
 
-def vacant(job: str, cluster: Cluster) -> list[str]:
+def vacant_nodes(job: str, cluster: Cluster) -> list[str]:
     """The nodes that say that they neither run a tree of the job nor restore one."""
     return [
         node
-        for node, answer in ask_everybody(job, cluster, ()).items()
+        for node, answer in describe_nodes(job, cluster, ()).items()
         if not (isinstance(answer, CwError) or answer.running_trees or answer.restores)
     ]
 
@@ -119,24 +125,28 @@ def _refuse_if_restored(
 ) -> None:
     for answer in answers.values():
         if not isinstance(answer, CwError) and (others := set(answer.restores) - {operation}):
-            raise JobIsRestoredError(job=job, operation=min(others))
+            raise JobBeingRestoredError(job=job, operation=min(others))
 
 
-def ask_everybody(job: str, cluster: Cluster, needed: Collection[str]) -> dict[str, wire.NodeFacts | CwError]:
+def describe_nodes(
+    job: str, cluster: Cluster, needed: Collection[str]
+) -> dict[str, wire.NodeFacts | CwError]:
     """Ask every node about a job. Optional nodes get a shorter timeout."""
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
-                node: partial(client.describe, job, CALL if node in needed else _LAST_WORD)
+                node: partial(
+                    client.describe, job, CALL_TIMEOUT if node in needed else _OPTIONAL_NODE_TIMEOUT
+                )
                 for node, client in clients.items()
             }
         )
 
 
-def ask_patiently(
+def describe_nodes_patiently(
     job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
-    """As :func:`ask_everybody`, but agents that are up get the full time. Names those that need more."""
+    """As :func:`describe_nodes`, but agents that are up get the full time. Names those that need more."""
 
     def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
@@ -144,10 +154,10 @@ def ask_patiently(
         signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
         return [node for node in late if signs[node] is ProbeResult.LISTENS]
 
-    answers = ask_everybody(job, cluster, needed)
+    answers = describe_nodes(job, cluster, needed)
     if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
         return answers, []
-    later = ask_everybody(job, cluster.only(again), again)
+    later = describe_nodes(job, cluster.only(again), again)
     return answers | later, slow(later)
 
 
@@ -155,7 +165,7 @@ def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
     return [] if isinstance(answer, CwError) else answer.running_trees
 
 
-def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
+def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
     """Each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
     with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
         calls = {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
@@ -166,44 +176,51 @@ def trees_of(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwE
     return answers
 
 
-def follow(
-    jobs: ClusterJobs, job: ClusterJob, cluster: Cluster
+def current_tree_states(
+    jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster
 ) -> tuple[ClusterJob, dict[int, wire.JobFacts | CwError]]:
-    """As :func:`trees_of`, wherever this incarnation has moved, even while we ask; with its record."""
+    """As :func:`tree_states`, wherever this incarnation has moved, even while we ask; with its record."""
     try:
-        now = located(jobs, job, cluster)
+        now = current_record(jobs, job, cluster)
         while True:
             job = now if now.incarnation == job.incarnation else job
-            trees, before, now = trees_of(job, cluster), now, located(jobs, job, cluster)
+            trees, before, now = tree_states(job, cluster), now, current_record(jobs, job, cluster)
             if now.nodes == before.nodes or now.incarnation != job.incarnation:
                 return job, trees
-    except MoveUndecidedError as error:
+    except MigrationUndecidedError as error:
         return job, dict.fromkeys(range(len(job.nodes)), error)
 
 
-def stays_so(
-    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+def is_stable(
+    jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> bool:
-    """After :func:`follow`: whether no restore is under way, or has finished since, and all nodes answer."""
-    return not jobs.is_changing(job.id) and follow(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
+    """After :func:`current_tree_states`: whether no restore is under way, or has finished since, and all
+    nodes answer.
+    """
+    return not jobs.is_changing(job.id) and current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (
+        job,
+        trees,
+    )
 
 
 def note_if_ended(
-    jobs: ClusterJobs, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+    jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> None:
-    """After :func:`follow`: take a job out of the index if all its nodes say that it does not run."""
+    """After :func:`current_tree_states`: take a job out of the index if all its nodes say that it does not
+    run.
+    """
     down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
-    if down and stays_so(jobs, job, trees, cluster):
-        jobs.note_end(job)
+    if down and is_stable(jobs, job, trees, cluster):
+        jobs.mark_inactive(job)
 
 
-def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
+def may_run(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
     """Whether every tree of a job runs, as far as its nodes answer.
 
     :param tell: receives the reason when one does not.
     """
     try:
-        job, trees = follow(jobs, job, cluster)
+        job, trees = current_tree_states(jobs, job, cluster)
         note_if_ended(jobs, job, trees, cluster)
     except CwError as error:
         tell(f"job {job.id}: {error.message}")
@@ -217,17 +234,17 @@ def may_run(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, tell: Callable
 
 
 @dataclass(slots=True)
-class StillRuns:
+class RunningCheck:
     """Checks whether the whole job is running. Cheap to call often: it rarely queries the nodes."""
 
-    jobs: ClusterJobs
+    jobs: ClusterJobStore
     job: ClusterJob
     cluster: Cluster
     _asked: float = 0.0
     _ran: bool = True
 
     def __call__(self) -> bool:
-        if time.monotonic() - self._asked > _ASK.total_seconds():
+        if time.monotonic() - self._asked > _POLL_INTERVAL.total_seconds():
             self._ran = self._ask()
             self._asked = time.monotonic()
         return self._ran
@@ -235,9 +252,9 @@ class StillRuns:
     def _ask(self) -> bool:
         """A job that is being recovered, or may be, still counts."""
         with suppress(CwError):
-            job, trees = follow(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
+            job, trees = current_tree_states(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
             if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
-                return not stays_so(self.jobs, job, trees, self.cluster)
+                return not is_stable(self.jobs, job, trees, self.cluster)
         return True
 
 
@@ -254,7 +271,7 @@ def end(
     :raises JobIsRestoredError: it would run again in a moment.
     """
     trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
-    answers, _ = ask_patiently(job, cluster, (), assume_dead)
+    answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)
     _refuse_if_restored(job, answers)
     for node, answer in answers.items():
         trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]
@@ -263,7 +280,7 @@ def end(
     while left := [each for each in trees if each not in ends]:
         with cluster.connect([node for _, node in left]) as clients:
             ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in left})
-        trees += _moved_away(job, ends, reached)
+        trees += _migrated_away(job, ends, reached)
     silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     if silent:
         ended = dict.fromkeys(node for _, node in trees if node not in silent)
@@ -276,12 +293,12 @@ def end(
     return [(node, facts) for (_, node), facts in answers_of(ends).items()]
 
 
-def _moved_away(
+def _migrated_away(
     job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
 ) -> list[tuple[int, str]]:
     """Trees that a move took elsewhere during their grace time, with their new nodes."""
     ended = {(t, facts.incarnation) for (t, _), facts in ends.items() if not isinstance(facts, CwError)}
-    answers = ask_everybody(job, cluster, ())
+    answers = describe_nodes(job, cluster, ())
     others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
     with cluster.connect([node for _, node in others]) as clients:
         found = ask_all({(t, n): partial(clients[n].job, job, t) for t, n in others})
@@ -307,7 +324,7 @@ def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tu
 
 def start(
     cluster: Cluster,
-    jobs: ClusterJobs,
+    jobs: ClusterJobStore,
     request: StartRequest,
     nodes: Sequence[str],
     environment: Mapping[str, str],
@@ -327,8 +344,8 @@ def start(
     if request.nproc_per_node is not None and is_torchrun(request.command):
         raise UsageError(what="--nproc-per-node starts the ranks by itself; give it to torchrun instead")
     if request.lease:
-        leases.check(cluster, request.lease)
-    with jobs.alone(request.job):
+        leases.check_term(cluster, request.lease)
+    with jobs.lock(request.job):
         known = jobs.find(request.job)
         awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster, assume_dead)
         with cluster.connect(nodes) as clients:
@@ -341,7 +358,7 @@ def start(
                 command=list(request.command),
                 started=now_text(),
                 user=request.user or "",
-                labels=labels_here(request.labels, environment),
+                labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
             )
             if request.user:
@@ -356,7 +373,7 @@ def start(
             starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
             answers = {}
             try:
-                with leases.starting(record, cluster.only([*awake.nodes, *nodes]), request.lease):
+                with leases.leased_start(record, cluster.only([*awake.nodes, *nodes]), request.lease):
                     jobs.save(record)
                     answers = ask_all(starts)
                     answers_of(answers)
@@ -365,7 +382,7 @@ def start(
                 ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
                 raise
             if request.lease:
-                record = jobs.note(record, lease=request.lease.total_seconds())
+                record = jobs.update(record, lease=request.lease.total_seconds())
     return record
 
 

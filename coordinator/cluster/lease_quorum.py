@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
-from cw_snapshot.coordinator.node.lease_witness import book_of
-from cw_snapshot.coordinator.protocol.lease_rules import Book, majority
+from cw_snapshot.coordinator.node.lease_witness import lease_state_of
+from cw_snapshot.coordinator.protocol.lease_rules import LeaseState, majority
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -30,26 +30,26 @@ class NoMajorityError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Testimony:
+class WitnessReply:
     """One witness's answer."""
 
-    book: Book
+    book: LeaseState
     silence: dict[str, float]
     ages: dict[int, float]
     """Seconds since it learned of each lease, by serial."""
 
 
-class Panel:
+class Quorum:
     """Calls that a majority has overtaken go on until the panel closes."""
 
     def __init__(self, job: str, cluster: Cluster, pool: ThreadPoolExecutor, held: ExitStack) -> None:
         self.job, self.cluster = job, cluster
         self._pool, self._held = pool, held
         self._clients: dict[tuple[str, str], AgentClient] = {}
-        self._calls: dict[Future[Testimony], str] = {}
+        self._calls: dict[Future[WitnessReply], str] = {}
 
-    def tell(self, witnesses: Mapping[str, str], question: Facts) -> None:
-        """Send a question (see `Witness.answer`) to these nodes, at these addresses."""
+    def send(self, witnesses: Mapping[str, str], question: Facts) -> None:
+        """Send a question (see `LeaseWitness.answer`) to these nodes, at these addresses."""
         self._calls = {}
         for node, address in witnesses.items():
             if (node, address) not in self._clients:
@@ -57,20 +57,23 @@ class Panel:
                 self._clients[node, address] = self._held.enter_context(one.connect([node]))[node]
             self._calls[self._pool.submit(self._call, self._clients[node, address], question)] = node
 
-    def _call(self, client: AgentClient, question: Facts) -> Testimony:
+    def _call(self, client: AgentClient, question: Facts) -> WitnessReply:
         answer = client.ask("lease", {"job": self.job, **question}, _LIMIT)
-        book = book_of(answer["book"])
+        book = lease_state_of(answer["book"])
         ages = {lease.serial: age for lease, age in zip(book.leases, answer["ages"], strict=True)}
-        return Testimony(book, answer["silence"], ages)
+        return WitnessReply(book, answer["silence"], ages)
 
     def ask(
-        self, witnesses: Mapping[str, str], question: Facts, agrees: Callable[[Book], bool] = lambda _: True
-    ) -> dict[str, Testimony]:
+        self,
+        witnesses: Mapping[str, str],
+        question: Facts,
+        agrees: Callable[[LeaseState], bool] = lambda _: True,
+    ) -> dict[str, WitnessReply]:
         """The answers so far, as soon as a majority agrees, or else when all calls have ended.
 
         :raises NoMajorityError: no majority has answered at all.
         """
-        self.tell(witnesses, question)
+        self.send(witnesses, question)
         heard, errors, needed = {}, [], majority(witnesses)
         for call in as_completed(self._calls):
             try:
@@ -85,7 +88,7 @@ class Panel:
             )
         return heard
 
-    def linger(self, limit: timedelta) -> dict[str, Testimony]:
+    def wait_for_rest(self, limit: timedelta) -> dict[str, WitnessReply]:
         """Give the other witnesses time for the last question. Returns all answers to it."""
         heard = {}
         for call in wait(self._calls, limit.total_seconds()).done:
@@ -95,10 +98,10 @@ class Panel:
 
 
 @contextmanager
-def panel_of(job: str, cluster: Cluster) -> Iterator[Panel]:
+def quorum_of(job: str, cluster: Cluster) -> Iterator[Quorum]:
     pool = ThreadPoolExecutor(_THREADS, "witness")
     try:
         with ExitStack() as held:  # closing a channel cancels its calls
-            yield Panel(job, cluster, pool, held)
+            yield Quorum(job, cluster, pool, held)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)

@@ -10,26 +10,26 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import CALL, Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Panel, Testimony, panel_of
-from cw_snapshot.coordinator.node.lease_guard_start import PATIENCE
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
+from cw_snapshot.coordinator.node.lease_guard_start import FIRST_GRANT_TIMEOUT
 from cw_snapshot.coordinator.protocol.lease_rules import (
     LONGEST_TERM,
     SHORTEST_TERM,
-    Book,
     Lease,
+    LeaseState,
     majority,
     remaining,
 )
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 PROTOCOL = 6
 """Older agents would run a tree without its guard."""
 _FEWEST_WITNESSES = 3
-_LAST_WORD, _MOMENT = timedelta(seconds=2), timedelta(seconds=0.2)
-_Heard = Mapping[str, Testimony]
+_VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
+_Replies = Mapping[str, WitnessReply]
 
 
 class TooFewWitnessesError(CwError):
@@ -64,7 +64,7 @@ class NoLeaseError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class LeaseStatus:
     """What a majority of witnesses says of a lease. Only trees that are known to be guarded are listed."""
 
     incarnation: int
@@ -80,50 +80,50 @@ class Standing:
     """Where each tree was last heard from."""
 
 
-def standing(job_id: str, cluster: Cluster) -> Standing | None:
+def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
     """The job's newest lease; None if it has none, or no majority answers. Proves nothing: see `fence`."""
-    with suppress(NoMajorityError), panel_of(job_id, cluster) as panel:
-        heard = _read(panel)
+    with suppress(NoMajorityError), quorum_of(job_id, cluster) as panel:
+        heard = _read_quorum(panel)
         if (lease := _newest(heard)) and not _is_void(lease, heard):
-            return _standing(lease, heard)
+            return _status(lease, heard)
     return None
 
 
-def fence(job_id: str, incarnation: int, cluster: Cluster) -> Standing:
+def fence(job_id: str, incarnation: int, cluster: Cluster) -> LeaseStatus:
     """Stop the renewals of this incarnation and all before it, for good. Each listed tree is dead `left`
     seconds after this returns, wherever it is. Idempotent.
 
     :raises NoMajorityError, NoLeaseError: nothing is proven.
     """
-    with panel_of(job_id, cluster) as panel:
-        heard = _read(panel)
+    with quorum_of(job_id, cluster) as panel:
+        heard = _read_quorum(panel)
         if (lease := _newest(heard, incarnation)) is None or _is_void(lease, heard):
             raise NoLeaseError(job=job_id, incarnation=incarnation)
-        return _standing(lease, panel.ask(lease.witnesses, {"fence": lease.serial}))
+        return _status(lease, panel.ask(lease.witnesses, {"fence": lease.serial}))
 
 
-def arm(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster, term: timedelta) -> None:
+def add_lease(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, term: timedelta) -> None:
     """Give a running job a lease. If it has one, that keeps its term, and witnesses that were away learn it.
 
     :raises CwError: the job runs on. Some trees may have guards, but they prove nothing; call again.
     """
-    with panel_of(job.id, cluster) as panel:
+    with quorum_of(job.id, cluster) as panel:
         if job.lease:
-            if lease := _own(job, _read(panel)):
+            if lease := _lease_of_job(job, _read_quorum(panel)):
                 panel.ask(lease.witnesses, {"admit": asdict(lease), "gone": []})
-                panel.linger(_MOMENT)
+                panel.wait_for_rest(_STRAGGLER_TIMEOUT)
             return
-        check(cluster, term)
-        with jobs.alone(job.id):
+        check_term(cluster, term)
+        with jobs.lock(job.id):
             now = jobs.find(job.id)
-            if now is None or replace(now, lease=0) != job or jobs.open_move(job.id):
+            if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
                 raise BusyError(job=job.id)
-            lease = _own(job, _read(panel)) or begin(panel, job, term)
-            _guard(panel, lease, job, new=False)
-            jobs.note(job, lease=lease.term)
+            lease = _lease_of_job(job, _read_quorum(panel)) or acquire(panel, job, term)
+            _start_guards(panel, lease, job, new=False)
+            jobs.update(job, lease=lease.term)
 
 
-def check(cluster: Cluster, term: timedelta) -> None:
+def check_term(cluster: Cluster, term: timedelta) -> None:
     """:raises UsageError, TooFewWitnessesError: there can be no such lease."""
     if not SHORTEST_TERM <= term.total_seconds() <= LONGEST_TERM:
         raise UsageError(what=f"the term of a lease must be from {SHORTEST_TERM:g}s to {LONGEST_TERM:g}s")
@@ -132,20 +132,20 @@ def check(cluster: Cluster, term: timedelta) -> None:
 
 
 @contextmanager
-def starting(job: ClusterJob, awake: Cluster, term: timedelta | None) -> Iterator[None]:
+def leased_start(job: ClusterJob, awake: Cluster, term: timedelta | None) -> Iterator[None]:
     """Around the start of a job's trees: get the lease first, and guard them afterwards."""
     if not term:
-        do_without(job.id, awake)
+        void_leases(job.id, awake)
         yield
         return
-    with panel_of(job.id, awake) as panel:
-        lease = begin(panel, job, term)
+    with quorum_of(job.id, awake) as panel:
+        lease = acquire(panel, job, term)
         yield
-        _guard(panel, lease, job, new=True)
+        _start_guards(panel, lease, job, new=True)
 
 
-def begin(
-    panel: Panel, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
+def acquire(
+    panel: Quorum, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
 ) -> Lease:
     """Have a majority admit a new lease.
 
@@ -153,10 +153,10 @@ def begin(
     :param dead: nodes on which earlier incarnations are known to have ended.
     :raises NoMajorityError, LeaseHeldError: they did not.
     """
-    check(panel.cluster, term)
+    check_term(panel.cluster, term)
     witnesses = dict(panel.cluster.witnesses)
     heard = panel.ask(witnesses, {})
-    gone = _gone(panel, heard, job.incarnation, restore, dead)
+    gone = _ended_guards(panel, heard, job.incarnation, restore, dead)
     seen = max(serial for one in heard.values() for serial in (one.book.fenced, *one.ages))
     # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
     serial = max(seen + 1, time.time_ns()) + secrets.randbelow(1 << 24)
@@ -172,26 +172,26 @@ def begin(
     return lease
 
 
-def withdraw(panel: Panel, lease: Lease) -> None:
+def withdraw(panel: Quorum, lease: Lease) -> None:
     """Take back the lease of a failed operation, as far as the witnesses answer."""
     with suppress(NoMajorityError):
         panel.ask(lease.witnesses, {"withdraw": lease.serial})
-        panel.linger(_MOMENT)
+        panel.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
-def do_without(job_id: str, awake: Cluster) -> None:
+def void_leases(job_id: str, awake: Cluster) -> None:
     """A job begins without a lease: one that an earlier run has left must not pass for its own.
 
     :param awake: the nodes that have just answered.
     """
     if len(awake.witnesses) >= _FEWEST_WITNESSES:
-        with panel_of(job_id, awake) as panel:
-            panel.tell({node: at for node, at in awake.witnesses.items() if node in awake.nodes}, {"void": 1})
-            panel.linger(_LAST_WORD)
+        with quorum_of(job_id, awake) as panel:
+            panel.send({node: at for node, at in awake.witnesses.items() if node in awake.nodes}, {"void": 1})
+            panel.wait_for_rest(_VOID_TIMEOUT)
 
 
-def _admit(panel: Panel, lease: Lease, gone: Collection[str] = ()) -> None:
-    def agrees(book: Book) -> bool:
+def _admit(panel: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
+    def agrees(book: LeaseState) -> bool:
         return book.current is not None and book.current.key == lease.key
 
     heard = panel.ask(lease.witnesses, {"admit": asdict(lease), "gone": list(gone)}, agrees)
@@ -199,20 +199,24 @@ def _admit(panel: Panel, lease: Lease, gone: Collection[str] = ()) -> None:
         raise LeaseHeldError(job=lease.job)
 
 
-def _guard(panel: Panel, lease: Lease, job: ClusterJob, *, new: bool) -> None:
+def _start_guards(panel: Quorum, lease: Lease, job: ClusterJob, *, new: bool) -> None:
     _admit(panel, lease)  # an earlier command may have died when only one witness knew it
     question = {"lease": asdict(lease), "new": new}
     with panel.cluster.connect(job.nodes) as clients:
         calls = {
-            tree: partial(clients[node].ask, "guard", {**question, "tree": tree}, CALL + PATIENCE)
+            tree: partial(
+                clients[node].ask, "guard", {**question, "tree": tree}, CALL_TIMEOUT + FIRST_GRANT_TIMEOUT
+            )
             for tree, node in enumerate(job.nodes)
         }
         answers_of(ask_all(calls))
     _admit(panel, replace(lease, complete=True))
-    panel.linger(_MOMENT)
+    panel.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
-def _gone(panel: Panel, heard: _Heard, incarnation: int, restore: str, dead: Collection[str]) -> set[str]:
+def _ended_guards(
+    panel: Quorum, heard: _Replies, incarnation: int, restore: str, dead: Collection[str]
+) -> set[str]:
     """The guards of earlier leases whose trees have ended. The nodes are asked after the witnesses, so a
     guard that has begun meanwhile is not among them.
 
@@ -220,7 +224,10 @@ def _gone(panel: Panel, heard: _Heard, incarnation: int, restore: str, dead: Col
     """
     holders = {guard: holder for one in heard.values() for guard, holder in one.book.holders.items()}
     live = {
-        guard: left for one in heard.values() for guard, left in one.book.left(one.silence).items() if left
+        guard: left
+        for one in heard.values()
+        for guard, left in one.book.seconds_left(one.silence).items()
+        if left
     }
     fenced = max(one.book.fenced for one in heard.values())
     # What the caller knows of a node says nothing about a rival's restore there.
@@ -243,34 +250,34 @@ def _gone(panel: Panel, heard: _Heard, incarnation: int, restore: str, dead: Col
     return gone
 
 
-def _read(panel: Panel) -> _Heard:
+def _read_quorum(panel: Quorum) -> _Replies:
     """Hear a majority of the newest lease's own witnesses; the cluster file only leads us to them."""
     heard = panel.ask(panel.cluster.witnesses, {})
-    lease = _newest(heard) or _newest(panel.linger(_MOMENT / 4))
+    lease = _newest(heard) or _newest(panel.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
     if lease and lease.witnesses.keys() != panel.cluster.witnesses.keys():
         return panel.ask(lease.witnesses, {})
     return heard
 
 
-def _newest(heard: _Heard, incarnation: int | None = None) -> Lease | None:
+def _newest(heard: _Replies, incarnation: int | None = None) -> Lease | None:
     known = [
         each for one in heard.values() for each in one.book.leases if incarnation in (None, each.incarnation)
     ]
     return max(known, key=lambda lease: (lease.serial, lease.complete), default=None)
 
 
-def _own(job: ClusterJob, heard: _Heard) -> Lease | None:
+def _lease_of_job(job: ClusterJob, heard: _Replies) -> Lease | None:
     lease = _newest(heard, job.incarnation)
     if lease is None or any(one.book.fenced >= lease.serial for one in heard.values()):
         return None
     return lease if lease.started == job.started else None
 
 
-def _is_void(lease: Lease, heard: _Heard) -> bool:
+def _is_void(lease: Lease, heard: _Replies) -> bool:
     return any(one.book.void and lease.serial in one.ages for one in heard.values())
 
 
-def _standing(lease: Lease, heard: _Heard) -> Standing:
+def _status(lease: Lease, heard: _Replies) -> LeaseStatus:
     grants = [
         (one.silence[guard], holder)
         for one in heard.values()
@@ -288,4 +295,4 @@ def _standing(lease: Lease, heard: _Heard) -> Standing:
                 silent_for[holder.tree], nodes[holder.tree] = silence, holder.node
     unheard = [node for node in lease.witnesses if node not in heard]
     term = timedelta(seconds=lease.term)
-    return Standing(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes)
+    return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes)

@@ -14,18 +14,18 @@ from importlib import import_module
 from typing import Literal, TypeVar
 
 from cw_snapshot.coordinator.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
-from cw_snapshot.coordinator.cache.pins import Pin, config_and_keys
-from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
+from cw_snapshot.coordinator.cache.pins import CachePin, config_and_keys
+from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.cache_inventory import BRIEFLY, Pinned, Stock
-from cw_snapshot.coordinator.cluster.cached_snapshots import is_visible, ordered_with
-from cw_snapshot.coordinator.open_repository import given_keys, repository_name, repository_url
+from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
+from cw_snapshot.coordinator.cluster.cached_snapshots import in_order_with_cached, is_visible
+from cw_snapshot.coordinator.open_repository import configured_keys, repository_name, repository_url
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
 from cw_snapshot.storage.backends.urls import open_backend
-from cw_snapshot.storage.catalog.order import stand_in
+from cw_snapshot.storage.catalog.order import placeholder_commit
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     IntegrityError,
@@ -35,22 +35,22 @@ from cw_snapshot.storage.errors import (
 )
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, check_identity, is_snapshot_id
 
-_PATIENCE = timedelta(seconds=1)
-_FOR_NEWER = timedelta(seconds=30)
+_STORE_TIMEOUT = timedelta(seconds=1)
+_NEWER_SNAPSHOT_TIMEOUT = timedelta(seconds=30)
 """How long to wait for a store that has a newer snapshot than the caches, or may have."""
 _STORE_FAILED = (StoreError, RepositoryNotFoundError, IntegrityError, TimeoutError)
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class RecoverySnapshot:
     commit: Commit
     level: Literal["durable", "recoverable"]
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
-    snapshots: list[Candidate]
+class RecoverySources:
+    snapshots: list[RecoverySnapshot]
     """Newest first."""
     notes: list[str]
     """About newer snapshots that were passed over, or may have been."""
@@ -59,15 +59,15 @@ class Sources:
 
 
 @contextmanager
-def sources(
+def recovery_sources(
     settings: Settings,
     cluster: Cluster,
     job: str,
     alive: Sequence[str],
-    patience: timedelta = _PATIENCE,
+    patience: timedelta = _STORE_TIMEOUT,
     *,
     members: Collection[str] | None = None,
-) -> Iterator[Sources]:
+) -> Iterator[RecoverySources]:
     """The snapshots of the job with this id that the nodes `alive` and the store can provide.
 
     :param patience: how long to wait for the store if the caches have the newest snapshot.
@@ -75,13 +75,15 @@ def sources(
     :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
     """
     check_identity("job id", job)
-    search = _Search(settings, cluster, job, alive, patience, members=alive if members is None else members)
+    search = _SnapshotSearch(
+        settings, cluster, job, alive, patience, members=alive if members is None else members
+    )
     snapshots = search.candidates()
     with closing(search.backend()) as backend:
-        yield Sources(snapshots, search.notes, CachedRepository(backend, search.opened, search.whole))
+        yield RecoverySources(snapshots, search.notes, CachedRepository(backend, search.opened, search.whole))
 
 
-def _aside(work: Callable[[], _T]) -> Future[_T]:
+def _in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
     """In a thread that nobody waits for, not even at exit: a store may hang."""
     future: Future[_T] = Future()
 
@@ -96,31 +98,31 @@ def _aside(work: Callable[[], _T]) -> Future[_T]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Listing:
+class _StoreListing:
     store: Backend
     small: dict[str, str]
     snapshots: set[str]
     bad: set[str]
 
 
-def _list_store(url: str, job: str) -> _Listing:
+def _list_store(url: str, job: str) -> _StoreListing:
     def ids(prefix: str) -> set[str]:
         return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
 
     store = open_backend(url)
-    small = _aside(partial(config_and_keys, store))
-    snapshots, bad = (_aside(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
+    small = _in_daemon_thread(partial(config_and_keys, store))
+    snapshots, bad = (_in_daemon_thread(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
     if store.head(layout.CONFIG) is None:
         raise RepositoryNotFoundError(store=store.location)
-    return _Listing(store, small.result(), snapshots.result(), bad.result())
+    return _StoreListing(store, small.result(), snapshots.result(), bad.result())
 
 
-def _is_kept_current(one: Pinned, members: Collection[str]) -> bool:
+def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
     """Whether a later take would have removed or flagged it. A partner stands in for a dead lone node."""
     return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
 
 
-class _Search:
+class _SnapshotSearch:
     """Asks the store and the caches at once, and opens the repository from whichever answers."""
 
     def __init__(
@@ -136,9 +138,9 @@ class _Search:
         self._url, self._job, self._patience = repository_url(settings), job, patience
         if self._url.startswith("s3://"):
             import_module("cw_snapshot.storage.backends.s3_open")  # slow, but not the store's fault
-        self._begun, listing = time.monotonic(), _aside(partial(_list_store, self._url, job))
-        self._stock = stock = Stock(cluster, alive, job, BRIEFLY)
-        self.whole: dict[str, Whereabouts] = {}
+        self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
+        self._stock = stock = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+        self.whole: dict[str, CacheLocations] = {}
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(stock.damaged)]
         self.notes += [
             f"the cache of {node} could not be asked: {error.message}"
@@ -150,18 +152,18 @@ class _Search:
             p for p in pinned if p.pin.repository == repository_name(settings) and not stock.missing(p.pin)
         ]
         if not any(_is_kept_current(p, members) for p in here):
-            self._patience = max(patience, _FOR_NEWER)
+            self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
         self._listing = self._from_store(listing, here, newer=all(SUPERSEDED in p.flags for p in here))
         self._small = self._listing.small if self._listing else here[-1].pin.small
         self._pinned = [p for p in pinned if p.pin.small[layout.CONFIG] == self._small[layout.CONFIG]]
-        offline = NearestFirst(self._url, Whereabouts(job, {}, {}, self._small, whole=True))
-        self.opened = Repository.open(offline, given_keys(settings))
+        offline = NearestFirstBackend(self._url, CacheLocations(job, {}, {}, self._small, whole=True))
+        self.opened = Repository.open(offline, configured_keys(settings))
 
     def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
         """The answer, or None and a note if it does not come and there is something `cached` instead."""
         if not cached:
             return answer.result()
-        limit = max(self._patience, _FOR_NEWER if newer else timedelta()).total_seconds()
+        limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
         try:
             return answer.result(max(0, self._begun + limit - time.monotonic()))
         except _STORE_FAILED as error:
@@ -170,7 +172,7 @@ class _Search:
             self.notes.append(f"the store could not be asked ({why}): only cached snapshots count{more}")
             return None
 
-    def candidates(self) -> list[Candidate]:
+    def candidates(self) -> list[RecoverySnapshot]:
         listing = self._listing
         flagged = {one.pin.snapshot for one in self._pinned if DURABLE in one.flags}
         durable = listing.snapshots if listing else flagged
@@ -180,7 +182,7 @@ class _Search:
             if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
                 continue
             try:
-                commits[snapshot] = one.pin.draft(self.opened.sealer)
+                commits[snapshot] = one.pin.pending_commit(self.opened.sealer)
             except IntegrityError as error:
                 self.notes.append(f"in the caches: {error.message}")
                 continue
@@ -190,15 +192,17 @@ class _Search:
             self._read_commits(listing, commits, faults)
         seen = list(filter(is_visible, commits.values()))
         drafts = [commit for commit in seen if commit.snapshot not in durable]
-        found: list[Candidate] = []
-        for commit in reversed(ordered_with([c for c in seen if c.snapshot in durable], drafts)):
+        found: list[RecoverySnapshot] = []
+        for commit in reversed(in_order_with_cached([c for c in seen if c.snapshot in durable], drafts)):
             if commit.snapshot not in faults:
-                found.append(Candidate(commit, "durable" if commit.snapshot in durable else "recoverable"))
+                found.append(
+                    RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
+                )
             elif not found:
                 self.notes.append(f"snapshot {commit.snapshot} can't be used: {faults[commit.snapshot]}")
         return found
 
-    def _locate(self, one: Pinned, *, in_store: bool) -> str:
+    def _locate(self, one: PinnedSnapshot, *, in_store: bool) -> str:
         """Note where a pinned snapshot is. Returns why it can't be had, if so."""
         pin, missing = one.pin, self._stock.missing(one.pin)
         if missing and in_store:  # by the store's index, because a prune may have moved its chunks
@@ -206,17 +210,21 @@ class _Search:
         if missing and not self._store_has(pin, missing):
             return f"no living node has {len(missing)} of its {len(pin.objects)} objects"
         config = {layout.CONFIG: self._small[layout.CONFIG]}
-        self.whole[pin.snapshot] = replace(self._stock.whereabouts(pin.objects), small=config, whole=True)
+        self.whole[pin.snapshot] = replace(self._stock.locations(pin.objects), small=config, whole=True)
         return ""
 
-    def _store_has(self, pin: Pin, names: Sequence[str]) -> bool:
+    def _store_has(self, pin: CachePin, names: Sequence[str]) -> bool:
         if listing := self._listing:
-            answer = _aside(lambda: all(listing.store.head(name) == pin.objects[name] for name in names))
+            answer = _in_daemon_thread(
+                lambda: all(listing.store.head(name) == pin.objects[name] for name in names)
+            )
             with suppress(*_STORE_FAILED):
-                return answer.result(_FOR_NEWER.total_seconds())
+                return answer.result(_NEWER_SNAPSHOT_TIMEOUT.total_seconds())
         return False
 
-    def _read_commits(self, listing: _Listing, commits: dict[str, Commit], faults: dict[str, str]) -> None:
+    def _read_commits(
+        self, listing: _StoreListing, commits: dict[str, Commit], faults: dict[str, str]
+    ) -> None:
         """Add the snapshots that only the store has."""
         refs = [SnapshotRef(self._job, snapshot) for snapshot in listing.snapshots - commits.keys()]
         if not refs:
@@ -226,18 +234,20 @@ class _Search:
         newer = any(ref.snapshot not in older for ref in refs)
         stored = Repository(listing.store, self.opened.config)
         self._begun = time.monotonic()
-        read = self._from_store(_aside(partial(_read_all, stored, refs)), cached, newer=newer) or {}
+        read = (
+            self._from_store(_in_daemon_thread(partial(_read_all, stored, refs)), cached, newer=newer) or {}
+        )
         commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
         known = list(commits.values())
         for ref, found in read.items():
             if isinstance(found, IntegrityError):
-                commits[ref.snapshot], faults[ref.snapshot] = stand_in(ref, known), found.message
+                commits[ref.snapshot], faults[ref.snapshot] = placeholder_commit(ref, known), found.message
 
-    def backend(self) -> NearestFirst:
+    def backend(self) -> NearestFirstBackend:
         objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
         pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
         small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
-        return NearestFirst(self._url, replace(self._stock.whereabouts(objects), small=small))
+        return NearestFirstBackend(self._url, replace(self._stock.locations(objects), small=small))
 
 
 def _read_all(
@@ -254,6 +264,8 @@ def _read_all(
             except IntegrityError as error:
                 found[ref] = error
 
-    for reader in [_aside(partial(read, refs[at::ASKERS])) for at in range(ASKERS)]:
+    for reader in [
+        _in_daemon_thread(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
+    ]:
         reader.result()
     return found

@@ -11,11 +11,11 @@ from dataclasses import asdict, replace
 import numpy as np
 
 from cw_snapshot.coordinator.cache.node_cache import DURABLE, SUPERSEDED
-from cw_snapshot.coordinator.cache.pins import Pin, config_and_keys, keepers
-from cw_snapshot.coordinator.cache.read_backend import NearestFirst
-from cw_snapshot.coordinator.cluster.agents import CALL, Cluster, answers_of
-from cw_snapshot.coordinator.cluster.cache_inventory import BRIEFLY, Stock, ask_caches
-from cw_snapshot.coordinator.cluster.cached_snapshots import note_caches
+from cw_snapshot.coordinator.cache.pins import CachePin, choose_replica_nodes, config_and_keys
+from cw_snapshot.coordinator.cache.read_backend import NearestFirstBackend
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of
+from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, CacheInventory, ask_caches
+from cw_snapshot.coordinator.cluster.cached_snapshots import mark_caches_in_use
 from cw_snapshot.coordinator.open_repository import repository_name, repository_url
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.transport import Facts
@@ -52,9 +52,11 @@ class Replication:
         self._nodes = list(dict.fromkeys(nodes))
         self._pinned = False
         self._small = config_and_keys(repository.backend)
-        note_caches(settings)
+        mark_caches_in_use(settings)
         others = self._neighbours() if len(self._nodes) == 1 else []
-        stock = Stock(cluster, [*self._nodes, *others], op.job, BRIEFLY if others else CALL)
+        stock = CacheInventory(
+            cluster, [*self._nodes, *others], op.job, SHORT_TIMEOUT if others else CALL_TIMEOUT
+        )
         self._caching = list(stock.limits)
         older = [
             one
@@ -77,14 +79,14 @@ class Replication:
         at = ring.index(self._nodes[0])
         return [*ring[at + 1 :], *ring[:at]][:_PARTNERS_ASKED]
 
-    def _obstacle(self, stock: Stock) -> str:
+    def _obstacle(self, stock: CacheInventory) -> str:
         return "; ".join(
             stock.errors[node].message if node in stock.errors else f"{node} has no cache (`cache_size`)"
             for node in self._nodes
             if node not in stock.limits
         )
 
-    def secure(self, draft: Commit, index: ChunkIndex, facts: Mapping[str, Facts]) -> bool:
+    def replicate(self, draft: Commit, index: ChunkIndex, facts: Mapping[str, Facts]) -> bool:
         """Once all trees are in their nodes' caches: copy and pin. Returns whether that worked.
 
         :param index: of the chunks that the store had before.
@@ -92,7 +94,7 @@ class Replication:
         """
         troubles = [f"{member}: {told['uncached']}" for member, told in facts.items() if "uncached" in told]
         try:
-            self.why_not = "; ".join(troubles) or self._secure(draft, index)
+            self.why_not = "; ".join(troubles) or self._replicate(draft, index)
         except InterruptedBySignalError:
             raise
         except CwError as error:
@@ -100,8 +102,8 @@ class Replication:
         self._pinned = not self.why_not
         return self._pinned
 
-    def _secure(self, draft: Commit, index: ChunkIndex) -> str:
-        stock = Stock(self._cluster, self._nodes, self._job, CALL)
+    def _replicate(self, draft: Commit, index: ChunkIndex) -> str:
+        stock = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT)
         if obstacle := self._obstacle(stock):
             return obstacle
         packs, needs = self._needs(draft, index, stock)
@@ -111,7 +113,9 @@ class Replication:
         shares: dict[str, dict[str, int]] = {node: {} for node in self._nodes}
         from_store: dict[str, dict[str, int]] = defaultdict(dict)
         for name, size in sizes.items():
-            first, second = keepers(self._nodes, stock.having.get((name, size), ()), needs.get(name, {}))
+            first, second = choose_replica_nodes(
+                self._nodes, stock.having.get((name, size), ()), needs.get(name, {})
+            )
             shares[first][name] = shares[second][name] = size
             if (name, size) not in stock.having:
                 from_store[first][name] = size
@@ -123,18 +127,22 @@ class Replication:
         self._fill(shares, stock)
         sealed = b64encode(encode_commit(draft, self._repository.sealer)).decode()
         small = {**self._small, draft.ref.name: sealed}
-        pin = Pin(self._job, draft.snapshot, repository_name(self._settings) or "", sizes, small).to_json()
+        pin = CachePin(
+            self._job, draft.snapshot, repository_name(self._settings) or "", sizes, small
+        ).to_json()
         members = {tree.node for tree in draft.nodes}
         self._ask(
             "pin", {n: {"pin": pin, "names": list(shares[n]), "partner": n not in members} for n in shares}
         )
         return ""
 
-    def _needs(self, draft: Commit, known: ChunkIndex, stock: Stock) -> tuple[list[IndexedPack], _Needs]:
+    def _needs(
+        self, draft: Commit, known: ChunkIndex, stock: CacheInventory
+    ) -> tuple[list[IndexedPack], _Needs]:
         """The packs that hold the snapshot's chunks, and who needs them."""
-        where = replace(stock.whereabouts(dict(sorted(stock.having))), whole=True)
+        where = replace(stock.locations(dict(sorted(stock.having))), whole=True)
         needs: _Needs = defaultdict(Counter)
-        with closing(NearestFirst(repository_url(self._settings), where)) as backend:
+        with closing(NearestFirstBackend(repository_url(self._settings), where)) as backend:
             cached = Repository(backend, self._repository.config)
             new = [pack for digest in draft.indexes for pack in cached.read_index(digest)]
             indexes = (ChunkIndex(new), known)
@@ -149,9 +157,9 @@ class Replication:
                 if len(chunks):
                     raise InternalError(what=f"{len(chunks)} chunks of {tree.node} are in no index")
         old = [row for row, digest in enumerate(known.packs) if layout.pack_name(digest) in needs]
-        return [*new, *known.indexed(old)], needs
+        return [*new, *known.indexed_packs(old)], needs
 
-    def _put_indexes(self, packs: Sequence[IndexedPack], stock: Stock) -> dict[str, int]:
+    def _put_indexes(self, packs: Sequence[IndexedPack], stock: CacheInventory) -> dict[str, int]:
         """The snapshot's own list of chunks, which the store never gets. Returns bytes by name."""
         sizes = {}
         for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
@@ -161,11 +169,9 @@ class Replication:
             sizes[name], stock.having[name, len(data)] = len(data), [node]
         return sizes
 
-    def _fill(self, shares: Mapping[str, Mapping[str, int]], stock: Stock) -> None:
+    def _fill(self, shares: Mapping[str, Mapping[str, int]], stock: CacheInventory) -> None:
         store = repository_url(self._settings)
-        self._ask(
-            "fill", {n: {"store": store, "where": asdict(stock.whereabouts(shares[n]))} for n in shares}
-        )
+        self._ask("fill", {n: {"store": store, "where": asdict(stock.locations(shares[n]))} for n in shares})
 
     def _ask(self, step: str, questions: Mapping[str, Facts]) -> None:
         common = {"step": step, "job": self._job, "shelf": self.shelf}
@@ -173,13 +179,13 @@ class Replication:
 
     def drop_older(self) -> None:
         """The snapshot is recoverable, or the job is over."""
-        self._settle({"remove": self._older})
+        self._update_entries({"remove": self._older})
 
     def committed(self) -> None:
         """The snapshot is durable. If it is not cached, older ones stay until their room is needed."""
         uncached = {"remove": [self.shelf], SUPERSEDED: self._older}
-        self._settle({DURABLE: [self.shelf]} if self._pinned else uncached)
+        self._update_entries({DURABLE: [self.shelf]} if self._pinned else uncached)
 
-    def _settle(self, what: Facts) -> None:
+    def _update_entries(self, what: Facts) -> None:
         question = {"step": "settle", "job": self._job, **what}
-        ask_caches(self._cluster, dict.fromkeys(self._caching, question), BRIEFLY)
+        ask_caches(self._cluster, dict.fromkeys(self._caching, question), SHORT_TIMEOUT)

@@ -36,10 +36,10 @@ def findings(
     found = list(request.findings)
     for node, answer in ask_all({node: partial(ask, node) for node in trees}, only_reads=True).items():
         if not isinstance(answer, CwError):
-            found += start_findings.read(answer["findings"], node)
+            found += start_findings.from_record(answer["findings"], node)
         elif answer.code not in _TOO_OLD:
             raise answer
         elif request.strict or request.gpu:  # only then is there something that the user relies on
             what = "an agent is too old to check a start, so the job may be on TCP, or never be taken"
             found.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
-    return start_findings.to_keep(request.job, found, strict=request.strict)
+    return start_findings.to_record(request.job, found, strict=request.strict)

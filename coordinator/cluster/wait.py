@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.jobs import follow, stays_so
+from cw_snapshot.coordinator.cluster.jobs import current_tree_states, is_stable
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(seconds=1)
@@ -67,9 +67,9 @@ def wait(
     :param tell: receives one notice for each unreachable node.
     """
     silent: set[str] = set()
-    jobs = ClusterJobs(state_dir)
+    jobs = ClusterJobStore(state_dir)
     while True:
-        job, trees = follow(jobs, jobs.find(job.id) or job, cluster)
+        job, trees = current_tree_states(jobs, jobs.find(job.id) or job, cluster)
         facts: dict[int, wire.JobFacts] = {}
         for tree, answer in trees.items():
             if not isinstance(answer, CwError):
@@ -79,6 +79,6 @@ def wait(
                 silent.add(job.nodes[tree])
                 tell(f"{answer.message}; waiting for it")
         ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
-        if ended and stays_so(jobs, job, trees, cluster):
+        if ended and is_stable(jobs, job, trees, cluster):
             return EndedJob(job, facts)
         time.sleep(poll.total_seconds())

@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from statistics import median, median_high
 from typing import Literal
 
-from cw_snapshot.coordinator.diagnostics.link_rounds import Networks, Nic, Path
+from cw_snapshot.coordinator.diagnostics.link_rounds import Networks, NicPath, TestedNic
 
-Kind = Literal["pair", "nic", "switch"]
+LinkFaultKind = Literal["pair", "nic", "switch"]
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class PathResult:
     rate: float
     """Bytes per second; 0 with an error."""
     error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
-    kind: Kind
+class LinkFault:
+    kind: LinkFaultKind
     state: Literal["slow", "dead"]
     network: str
     nics: list[str]
@@ -34,16 +34,16 @@ def rate_text(rate: float) -> str:
     return f"{rate * 8e-9:.1f} Gbit/s" if rate >= 125e6 else f"{rate * 8e-6:.1f} Mbit/s"
 
 
-class Comparison:
+class PathComparison:
     """The results of all paths, each held against what is usual in its network.
 
     :param factor: a path is slow if the usual rate is more than this many times its own.
     """
 
-    def __init__(self, networks: Networks, results: Mapping[Path, Result], factor: float) -> None:
+    def __init__(self, networks: Networks, results: Mapping[NicPath, PathResult], factor: float) -> None:
         self.networks, self.results = networks, results
         home = {nic: name for name, nics in networks.items() for nic in nics}
-        self.paths: dict[str, list[Path]] = {name: [] for name in networks}
+        self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
         for path in results:
             self.paths[home[path[0]]].append(path)
         self.usual = {name: self._usual(paths) for name, paths in self.paths.items()}
@@ -59,13 +59,13 @@ class Comparison:
             if not result.rate or result.rate * factor < self._expected[home[path[0]]]
         }
 
-    def _usual(self, paths: Sequence[Path]) -> float:
+    def _usual(self, paths: Sequence[NicPath]) -> float:
         """What a sixth of the paths reach. If half of the NICs are slow, as few as that are good."""
         rates = sorted(rate for path in paths if (rate := self.results[path].rate))
         # One lucky path sets no standard, unless there are only two.
         return rates[-max(len(rates) // 6, 2) if len(rates) > 2 else -1] if rates else 0.0
 
-    def faults(self) -> list[Fault]:
+    def faults(self) -> list[LinkFault]:
         """The dead before the slow."""
         found = []
         for name, paths in self.paths.items():
@@ -75,7 +75,9 @@ class Comparison:
                 found += [self._fault(name, *cause) for cause in _causes(among, bad)]
         return sorted(found, key=lambda fault: fault.state)
 
-    def _fault(self, network: str, kind: Kind, nics: Sequence[Nic], paths: Sequence[Path]) -> Fault:
+    def _fault(
+        self, network: str, kind: LinkFaultKind, nics: Sequence[TestedNic], paths: Sequence[NicPath]
+    ) -> LinkFault:
         rate = median(self.results[path].rate for path in paths)
         if rate:
             what = f"{rate_text(rate)} instead of {rate_text(self._expected[network])}"
@@ -91,10 +93,12 @@ class Comparison:
         else:
             ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
             where = f"{' and '.join(ways)}, on {len(paths)} paths"
-        return Fault(kind, "slow" if rate else "dead", network, list(map(str, nics)), f"{what} ({where})")
+        return LinkFault(kind, "slow" if rate else "dead", network, list(map(str, nics)), f"{what} ({where})")
 
 
-def _causes(paths: Sequence[Path], bad: set[Path]) -> Iterator[tuple[Kind, list[Nic], list[Path]]]:
+def _causes(
+    paths: Sequence[NicPath], bad: set[NicPath]
+) -> Iterator[tuple[LinkFaultKind, list[TestedNic], list[NicPath]]]:
     """Suspects, each with the bad paths that it explains and no earlier one does."""
     if not bad:
         return
@@ -113,7 +117,7 @@ def _causes(paths: Sequence[Path], bad: set[Path]) -> Iterator[tuple[Kind, list[
         yield "pair", list(pair), explained
 
 
-def _suspects(paths: Sequence[Path], bad: set[Path]) -> Iterator[tuple[Kind, set[Nic]]]:
+def _suspects(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[tuple[LinkFaultKind, set[TestedNic]]]:
     nics = {nic for path in paths for nic in path}
     for nic in sorted(nics):
         if not nic.carrier:
@@ -138,7 +142,7 @@ def _suspects(paths: Sequence[Path], bad: set[Path]) -> Iterator[tuple[Kind, set
             yield "nic", {end[1]}
 
 
-def _sides(nics: set[Nic], good: Iterable[Path]) -> list[set[Nic]]:
+def _sides(nics: set[TestedNic], good: Iterable[NicPath]) -> list[set[TestedNic]]:
     """The sets of NICs that good paths join, smallest first."""
     side = {nic: {nic} for nic in nics}
     for one, other in good:

@@ -10,7 +10,7 @@ from itertools import chain, zip_longest
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Nic:
+class TestedNic:
     node: str
     name: str
     address: str
@@ -27,12 +27,12 @@ class Nic:
         return f"{self.node}:{self.name}"
 
 
-Path = tuple[Nic, Nic]
+NicPath = tuple[TestedNic, TestedNic]
 """Sender and receiver."""
-Networks = Mapping[str, Sequence[Nic]]
+Networks = Mapping[str, Sequence[TestedNic]]
 
 
-def networks_of(nics: Sequence[Nic]) -> Networks:
+def networks_of(nics: Sequence[TestedNic]) -> Networks:
     """The subnets that join several nodes. An address that several NICs have is left out: as a rule, it is
     that of a bridge inside each node."""
     holders = Counter(nic.ip for nic in nics)
@@ -43,12 +43,12 @@ def networks_of(nics: Sequence[Nic]) -> Networks:
     return {name: members for name, members in found.items() if len({nic.node for nic in members}) > 1}
 
 
-def most_rounds(networks: Networks) -> int:
+def max_rounds(networks: Networks) -> int:
     largest = max(map(len, networks.values()))
     return 2 * (largest - 1 + largest % 2)
 
 
-def rounds(networks: Networks) -> Iterator[list[Path]]:
+def rounds(networks: Networks) -> Iterator[list[NicPath]]:
     """Every path between NICs of different nodes in a network, once. No NIC is twice in a round."""
     for parts in zip_longest(*map(_tournament, networks.values()), fillvalue=()):
         if paths := list(chain.from_iterable(parts)):
@@ -56,9 +56,9 @@ def rounds(networks: Networks) -> Iterator[list[Path]]:
             yield [(receiver, sender) for sender, receiver in paths]
 
 
-def _tournament(nics: Sequence[Nic]) -> Iterator[Sequence[Path]]:
+def _tournament(nics: Sequence[TestedNic]) -> Iterator[Sequence[NicPath]]:
     """The circle method: one seat stays, and the others rotate."""
-    seats: list[Nic | None] = [*nics, *[None] * (len(nics) % 2)]
+    seats: list[TestedNic | None] = [*nics, *[None] * (len(nics) % 2)]
     for _ in range(len(seats) - 1):
         facing = ((seats[i], seats[-1 - i]) for i in range(len(seats) // 2))
         yield [(one, other) for one, other in facing if one and other and one.node != other.node]

@@ -12,19 +12,19 @@ from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import CALL, AgentClient, Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.diagnostics.link_faults import Comparison, Fault, Result
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.diagnostics.link_faults import LinkFault, PathComparison, PathResult
 from cw_snapshot.coordinator.diagnostics.link_rounds import (
     Networks,
-    Nic,
-    Path,
-    most_rounds,
+    NicPath,
+    TestedNic,
+    max_rounds,
     networks_of,
     rounds,
 )
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.network.netns import is_chosen
+from cw_snapshot.snapshot.network.netns import matches_ifname
 
 _SHORTEST_ROUND, _LONGEST_ROUND = 0.3, 2.0
 _SENDING, _PATIENCE = 0.25, 0.9
@@ -46,7 +46,7 @@ class NoSharedNetworkError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class TooLittleTimeError(CwError):
+class LinkTestTooShortError(CwError):
     """The {rounds} rounds of this link test do not fit into {seconds:g} s.
 
     Fix: give --within {needed}s or more, or test fewer nodes.
@@ -56,7 +56,7 @@ class TooLittleTimeError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class OutOfTimeError(CwError):
+class LinkTestTimeoutError(CwError):
     """The agents answered too slowly to test every link within {seconds:g} s.
 
     Fix: allow more time with --within.
@@ -67,10 +67,10 @@ class OutOfTimeError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
-    comparison: Comparison
-    faults: list[Fault]
-    tries: Mapping[Path, int]
+class LinkTestReport:
+    comparison: PathComparison
+    faults: list[LinkFault]
+    tries: Mapping[NicPath, int]
     notes: list[str]
     seconds: float
 
@@ -106,52 +106,52 @@ def round_seconds(count: int, seconds: float) -> float:
     """
     needed = math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
     if seconds < needed:
-        raise TooLittleTimeError(rounds=count, seconds=seconds, needed=needed)
+        raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
     return min(_LONGEST_ROUND, (seconds - _OPENING - _CLOSING) * _FIRST_PASS / count)
 
 
-def survey(
+def run_link_test(
     cluster: Cluster,
     nodes: Sequence[str],
     choice: str,
     seconds: float,
     factor: float,
     tell: Callable[[str], None],
-) -> Report:
+) -> LinkTestReport:
     """Measure all paths between the chosen NICs of `nodes`, within `seconds`.
 
-    :param factor: see :class:`Comparison`.
+    :param factor: see :class:`PathComparison`.
     :raises CwError: the test can't be done as asked, or an agent does not answer.
     """
     began = time.monotonic()
     round_seconds(2 * (len(nodes) - 1 + len(nodes) % 2), seconds)  # even with one NIC each
     with cluster.connect(nodes) as clients:
-        test = _Test(clients, began + seconds - _CLOSING)
+        test = _LinkTest(clients, began + seconds - _CLOSING)
         answers = test.ask("nics", {node: {} for node in nodes})
-        every = (Nic(node, **nic) for node in nodes for nic in answers[node]["nics"])
-        nics = [nic for nic in every if is_chosen(choice, nic.name)]
+        every = (TestedNic(node, **nic) for node in nodes for nic in answers[node]["nics"])
+        nics = [nic for nic in every if matches_ifname(choice, nic.name)]
         networks = networks_of(nics)
         tested = {nic for members in networks.values() for nic in members}
-        missing = list(absent(networks, nodes))
+        missing = list(missing_nics(networks, nodes))
         # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
         expected = {nic.node for nic in nics} if missing else set(nodes)
         if apart := sorted(expected - {nic.node for nic in tested}):
             raise NoSharedNetworkError(nodes=", ".join(apart))
-        length = round_seconds(most_rounds(networks), seconds)
+        length = round_seconds(max_rounds(networks), seconds)
         plan = list(rounds(networks))
         tell(f"testing {len(tested)} NICs in {len(plan)} rounds, for at most {seconds:g} s")
         try:
             test.listen(sorted(tested), length)
             if not all(test.measure(paths, length) for paths in plan):
-                raise OutOfTimeError(seconds=seconds)
+                raise LinkTestTimeoutError(seconds=seconds)
             # Other load can only slow a path, so its best result counts.
             for _ in range(_REPEATS):
-                bad = Comparison(networks, test.results, factor).bad
+                bad = PathComparison(networks, test.results, factor).bad
                 for paths in plan:
                     test.measure([path for path in paths if path in bad], length)
         finally:
             test.close()
-    found = Comparison(networks, test.results, factor)
+    found = PathComparison(networks, test.results, factor)
     notes = [
         f"{nic} ({nic.address}) was not tested: it is alone in its subnet, or its address is not unique"
         for nic in nics
@@ -160,10 +160,10 @@ def survey(
     if once := sum(test.tries[path] == 1 for path in found.bad):
         notes.append(f"there was no time to measure {once} bad paths again")
     faults = [*missing, *found.faults()]
-    return Report(found, faults, test.tries, notes, time.monotonic() - began)
+    return LinkTestReport(found, faults, test.tries, notes, time.monotonic() - began)
 
 
-def absent(networks: Networks, nodes: Sequence[str]) -> Iterator[Fault]:
+def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault]:
     """Nodes that lack a NIC that most have: one that is gone, or lost its address, is on no path."""
     known = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
     for network, nics in networks.items():
@@ -172,35 +172,35 @@ def absent(networks: Networks, nodes: Sequence[str]) -> Iterator[Fault]:
         for node in nodes:
             if 2 * len(present) > len(nodes) and node not in present and (node, name) not in known:
                 why = f"no address of its own in this network, unlike {len(present)} other nodes"
-                yield Fault("nic", "dead", network, [f"{node}:{name}"], why)
+                yield LinkFault("nic", "dead", network, [f"{node}:{name}"], why)
 
 
-class _Test:
+class _LinkTest:
     """The calls to the agents, none of which outlasts the deadline."""
 
     def __init__(self, clients: Mapping[str, AgentClient], deadline: float) -> None:
         self._clients, self._deadline = clients, deadline
         self._key = secrets.token_hex(32)
-        self._ports: dict[Nic, int] = {}
-        self._unusable: dict[Nic, str] = {}
-        self.results: dict[Path, Result] = {}
-        self.tries: Counter[Path] = Counter()
+        self._ports: dict[TestedNic, int] = {}
+        self._unusable: dict[TestedNic, str] = {}
+        self.results: dict[NicPath, PathResult] = {}
+        self.tries: Counter[NicPath] = Counter()
 
-    def _left(self) -> float:
+    def _seconds_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
     def ask(self, topic: str, questions: Mapping[str, Facts]) -> dict[str, Facts]:
         def one(node: str) -> Facts:
-            limit = min(CALL, timedelta(seconds=self._left()))
+            limit = min(CALL_TIMEOUT, timedelta(seconds=self._seconds_left()))
             return self._clients[node].ask(topic, questions[node] | {"key": self._key}, limit)
 
         return answers_of(ask_all({node: partial(one, node) for node in questions}))
 
-    def listen(self, nics: Sequence[Nic], length: float) -> None:
+    def listen(self, nics: Sequence[TestedNic], length: float) -> None:
         addresses: dict[str, dict[str, str]] = defaultdict(dict)
         for nic in nics:
             addresses[nic.node][nic.name] = nic.ip
-        times = {"seconds": self._left(), "patience": length}
+        times = {"seconds": self._seconds_left(), "patience": length}
         answers = self.ask("link-listen", {node: {"nics": own, **times} for node, own in addresses.items()})
         for nic in nics:
             if why := answers[nic.node]["errors"].get(nic.name) if nic.carrier else "no carrier":
@@ -208,34 +208,34 @@ class _Test:
             else:
                 self._ports[nic] = answers[nic.node]["ports"][nic.name]
 
-    def measure(self, paths: Sequence[Path], length: float) -> bool:
+    def measure(self, paths: Sequence[NicPath], length: float) -> bool:
         """Run one round of at most `length` seconds; False if the time is up."""
-        if self._left() < length:
+        if self._seconds_left() < length:
             return False
         found, by_node = {}, defaultdict(list)
         for sender, receiver in paths:
             if why := self._unusable.get(sender) or self._unusable.get(receiver):
-                found[sender, receiver] = Result(0, why)
+                found[sender, receiver] = PathResult(0, why)
             else:
                 by_node[receiver.node].append((sender, receiver))
         times = {"seconds": length * _SENDING, "patience": length * _PATIENCE}
         questions = {
-            node: {"paths": [self._order(*p) for p in own], **times} for node, own in by_node.items()
+            node: {"paths": [self._path_request(*p) for p in own], **times} for node, own in by_node.items()
         }
         try:
             answers = self.ask("link-measure", questions)
         except CwError:
-            if self._left() > _SHORTEST_ROUND:
+            if self._seconds_left() > _SHORTEST_ROUND:
                 raise
             return False
         for node, own in by_node.items():
-            found.update(zip(own, (Result(**one) for one in answers[node]["results"]), strict=True))
+            found.update(zip(own, (PathResult(**one) for one in answers[node]["results"]), strict=True))
         for path, result in found.items():
             self.results[path] = max(self.results.get(path, result), result, key=lambda one: one.rate)
         self.tries.update(paths)
         return True
 
-    def _order(self, sender: Nic, receiver: Nic) -> Facts:
+    def _path_request(self, sender: TestedNic, receiver: TestedNic) -> Facts:
         return {"nic": receiver.name, "address": receiver.ip, "peer": sender.ip, "port": self._ports[sender]}
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
-from cw_snapshot.coordinator.cluster.agents import CALL, AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.node.monitoring.flow_probe import establish
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -25,7 +25,7 @@ _FIX = (
 )
 
 
-def check_flows(cluster_file: Path, limit: timedelta = CALL / 2) -> list[Finding]:
+def check_flows(cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2) -> list[Finding]:
     """For `doctor`; nothing if the cluster has no other node.
 
     :param limit: how long the echo may take.
@@ -36,12 +36,14 @@ def check_flows(cluster_file: Path, limit: timedelta = CALL / 2) -> list[Finding
             probes = {node: partial(_probe, client, limit) for node, client in clients.items()}
             answers = ask_all(probes, only_reads=True)
     except CwError as error:
-        return [_untried(error.message)]
-    found = [_untried(one.message) if isinstance(one, CwError) else one for one in answers.values() if one]
+        return [_not_checked(error.message)]
+    found = [
+        _not_checked(one.message) if isinstance(one, CwError) else one for one in answers.values() if one
+    ]
     return [one for one in found if one.severity is not Severity.OK] or found
 
 
-def _untried(why: str) -> Finding:
+def _not_checked(why: str) -> Finding:
     return Finding(_CODE, Severity.OK, f"not checked whether restored TCP connections pass: {why}")
 
 
@@ -55,20 +57,20 @@ def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
                 return None
             end.bind((ours, 0))
             establish(end, (), theirs)
-            seconds = (CALL + limit).total_seconds()
+            seconds = (CALL_TIMEOUT + limit).total_seconds()
             question = {"own": theirs[:2], "peer": end.getsockname()[:2], "seconds": seconds}
             if problem := client.ask("flow-echo", question)["problem"]:
-                return _untried(f"node {client.node}: {problem}")
-            why = _silence(end, limit)
+                return _not_checked(f"node {client.node}: {problem}")
+            why = _echo_failure(end, limit)
     except OSError as error:
-        return _untried(f"node {client.node}: {error}")
+        return _not_checked(f"node {client.node}: {error}")
     if why:
         what = "the network stops TCP flows without a SYN: a restored job loses its connections between nodes"
         return Finding(_CODE, Severity.WARNING, what, f"{ours} to node {client.node}: {why}", _FIX)
     return Finding(_CODE, Severity.OK, f"restored TCP connections pass to node {client.node}")
 
 
-def _silence(end: socket.socket, limit: timedelta) -> str:
+def _echo_failure(end: socket.socket, limit: timedelta) -> str:
     """Why no echo comes; empty if it does."""
     end.settimeout(limit.total_seconds())
     try:

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Any, Literal, NamedTuple
 
 SLICES = 20
-LEAST_SECONDS = 5
+MIN_SECONDS = 5
 _LATE = 0.2
 """The share of their time that the others must lose. Equal ranks that share busy processors reach 0.14."""
 _CLEAR = 3
@@ -22,7 +22,7 @@ _SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Straggler:
     """`none`: the ranks were measured, and are equal. `unknown`: the evidence says why there is no answer."""
 
     kind: Literal["rank", "node", "link", "none", "unknown"]
@@ -36,13 +36,13 @@ class Verdict:
         return asdict(self)
 
 
-class Rank(NamedTuple):
+class RankId(NamedTuple):
     number: int
     node: str
     pid: int
 
 
-class Mark(NamedTuple):
+class CollectiveMark(NamedTuple):
     """A rank's own clock, and its total time inside collectives, in seconds."""
 
     at: float
@@ -50,17 +50,17 @@ class Mark(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class CommunicatorTimes:
     """A communicator."""
 
     size: int
-    marks: Mapping[Rank, Mapping[int, Mark]]
+    marks: Mapping[RankId, Mapping[int, CollectiveMark]]
     """By the number of the next collective."""
     timed: bool = True
     """False once a rank has sent to itself, as in an all-to-all: NCCL then reports wrong times."""
 
 
-class End(NamedTuple):
+class LinkEnd(NamedTuple):
     node: str
     nic: str
 
@@ -69,11 +69,11 @@ class End(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
+class LaneStats:
     """A connection of the net plugin, as its sender saw it."""
 
-    source: End
-    target: End
+    source: LinkEnd
+    target: LinkEnd
     samples: int
     """Seconds in which it delivered something."""
     busy: float
@@ -84,11 +84,11 @@ class Lane:
 
 
 @dataclass(frozen=True, slots=True)
-class _Split:
+class _RankSplit:
     """A group, divided at the widest gap between its ranks' times inside collectives."""
 
-    late: list[Rank]
-    waiting: list[Rank]
+    late: list[RankId]
+    waiting: list[RankId]
     share: float
     with_longest: float
     """The widest gap if the longest slice counts, as a share of the time."""
@@ -103,25 +103,25 @@ class _Split:
         )
 
 
-def unknown(*evidence: str) -> Verdict:
-    return Verdict("unknown", evidence=list(evidence[:_SHOWN]))
+def unknown(*evidence: str) -> Straggler:
+    return Straggler("unknown", evidence=list(evidence[:_SHOWN]))
 
 
-def judge(groups: Sequence[Group], lanes: Sequence[Lane]) -> Verdict:
+def find_straggler(groups: Sequence[CommunicatorTimes], lanes: Sequence[LaneStats]) -> Straggler:
     """Ranks come first: a starved process also slows its lanes, but a slow link keeps all ranks waiting."""
     groups = [group for group in groups if group.size > 1]
     timed = [group for group in groups if group.timed]
-    ranks = _judge_ranks(timed)
+    ranks = _find_slow_ranks(timed)
     if ranks.node is not None:
         return ranks
     if len(timed) < len(groups):
         # Ranks that wait for a late one in an untimed communicator look equal in all others.
         why = "NCCL gives no true times for a communicator that has done an all-to-all, or sent to itself"
         ranks = unknown(why, *(ranks.evidence if timed else ()))
-    return _judge_links(lanes, ranks_equal=ranks.kind == "none") or ranks
+    return _find_slow_link(lanes, ranks_equal=ranks.kind == "none") or ranks
 
 
-def _judge_ranks(groups: Sequence[Group]) -> Verdict:
+def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
     if not groups:
         return unknown("no rank reports collectives: set NCCL_PROFILER_PLUGIN (docs/guides/network.md)")
     for group in groups:
@@ -130,7 +130,7 @@ def _judge_ranks(groups: Sequence[Group]) -> Verdict:
     splits = [split for group in groups if (split := _best_split(group))]
     everyone = {rank for group in groups for rank in group.marks}
     if everyone != {rank for split in splits for rank in split.late + split.waiting}:
-        return unknown(f"too few collectives: it takes {SLICES} of them, over at least {LEAST_SECONDS} s")
+        return unknown(f"too few collectives: it takes {SLICES} of them, over at least {MIN_SECONDS} s")
     uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
     if not uneven:
         if _compared_with(min(everyone), splits) != everyone:
@@ -139,7 +139,7 @@ def _judge_ranks(groups: Sequence[Group]) -> Verdict:
             return unknown("there was one long wait: a pause, or too few steps in this time")
         most = max(split.share for split in splits)
         why = f"the latest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
-        return Verdict("none", evidence=[why])
+        return Straggler("none", evidence=[why])
     # A rank that waits in one communicator comes late to the next, through no fault of its own.
     late = {rank for split in uneven if split.steady for rank in split.late}
     late -= {rank for split in uneven for rank in split.waiting}
@@ -151,12 +151,12 @@ def _judge_ranks(groups: Sequence[Group]) -> Verdict:
     evidence = [str(split) for split in uneven if late.intersection(split.late)][:_SHOWN]
     first = min(late)
     if len(late) > 1:
-        return Verdict("node", first.node, evidence=evidence)
+        return Straggler("node", first.node, evidence=evidence)
     has_neighbours = any(rank.node == first.node for rank in everyone - late)
-    return Verdict("rank" if has_neighbours else "node", first.node, first.number, evidence=evidence)
+    return Straggler("rank" if has_neighbours else "node", first.node, first.number, evidence=evidence)
 
 
-def _compared_with(rank: Rank, splits: Sequence[_Split]) -> set[Rank]:
+def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
     """Directly or through others. The ranks of a slow node are equal among themselves."""
     found, before = {rank}, 0
     while len(found) > before:
@@ -167,18 +167,18 @@ def _compared_with(rank: Rank, splits: Sequence[_Split]) -> set[Rank]:
     return found
 
 
-def _best_split(group: Group) -> _Split | None:
+def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
     """That of the newer half if a rank became slow only then, else that of the whole time."""
     common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
     whole, newer = _split(group, common), _split(group, common[len(common) // 2 :])
     return newer if newer and newer.steady and not (whole and whole.steady) else whole
 
 
-def _split(group: Group, numbers: Sequence[int]) -> _Split | None:
+def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | None:
     def passed(start: int, end: int) -> float:
         return max(1e-6, median(marks[end].at - marks[start].at for marks in group.marks.values()))
 
-    if len(numbers) <= SLICES or (seconds := passed(numbers[0], numbers[-1])) < LEAST_SECONDS:
+    if len(numbers) <= SLICES or (seconds := passed(numbers[0], numbers[-1])) < MIN_SECONDS:
         return None
     slices = list(pairwise(numbers[i * (len(numbers) - 1) // SLICES] for i in range(SLICES + 1)))
     lengths = [passed(*one) for one in slices]
@@ -200,19 +200,19 @@ def _split(group: Group, numbers: Sequence[int]) -> _Split | None:
     steady = shares[1] >= _LATE / 2 and usual >= _CLEAR * median(abs(share - usual) for share in shares)
     share = gap / sum(sorted(lengths)[:-1])
     with_longest = max(more - less for less, more in pairwise(sorted(map(sum, inside.values())))) / seconds
-    return _Split(late, waiting, share, with_longest, steady, numbers[-1] - numbers[0], seconds)
+    return _RankSplit(late, waiting, share, with_longest, steady, numbers[-1] - numbers[0], seconds)
 
 
-def _names(ranks: Sequence[Rank]) -> str:
+def _names(ranks: Sequence[RankId]) -> str:
     if len(ranks) > 3:
         return f"{len(ranks)} ranks"
     return ", ".join(f"rank {rank.number} on {rank.node}".removesuffix(" on -") for rank in sorted(ranks))
 
 
-def _judge_links(lanes: Sequence[Lane], *, ranks_equal: bool) -> Verdict | None:
-    by_link: dict[tuple[End, End], list[Lane]] = defaultdict(list)
+def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggler | None:
+    by_link: dict[tuple[LinkEnd, LinkEnd], list[LaneStats]] = defaultdict(list)
     for lane in lanes:
-        if lane.samples >= LEAST_SECONDS and lane.source.node != lane.target.node:
+        if lane.samples >= MIN_SECONDS and lane.source.node != lane.target.node:
             by_link[lane.source, lane.target].append(lane)
     # A link is as good as its best connection.
     links = [max(found, key=lambda lane: lane.rate) for found in by_link.values()]
@@ -228,20 +228,20 @@ def _judge_links(lanes: Sequence[Lane], *, ranks_equal: bool) -> Verdict | None:
         others = [fastest[link.source.node, link.target.node], *([typical] if ranks_equal else [])]
         if busy >= _BUSY and (better := next((one for one in others if _is_slower(link, one)), None)):
             slow.append(link)
-            evidence.append(f"{_pace(link)} and is busy {busy:.0%} of the time; {_pace(better)}")
+            evidence.append(f"{_rate_text(link)} and is busy {busy:.0%} of the time; {_rate_text(better)}")
     if not slow:
         return None
     shared = set.intersection(*({link.source, link.target} for link in slow))
     if len(shared) == 1:
         (end,) = shared
-        return Verdict("link", end.node, link=str(end), evidence=evidence[:_SHOWN])
-    return Verdict("link", link=f"{slow[0].source} -> {slow[0].target}", evidence=evidence[:_SHOWN])
+        return Straggler("link", end.node, link=str(end), evidence=evidence[:_SHOWN])
+    return Straggler("link", link=f"{slow[0].source} -> {slow[0].target}", evidence=evidence[:_SHOWN])
 
 
-def _is_slower(link: Lane, other: Lane) -> bool:
+def _is_slower(link: LaneStats, other: LaneStats) -> bool:
     """By both measures: small chunks lower the rate, and large ones take longer."""
     return link.rate * _SLOWER < other.rate and link.chunk_seconds > other.chunk_seconds * _SLOWER / 2
 
 
-def _pace(link: Lane) -> str:
+def _rate_text(link: LaneStats) -> str:
     return f"{link.source} -> {link.target} delivers {link.rate * 8e-6:,.1f} Mbit/s"

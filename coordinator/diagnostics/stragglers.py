@@ -9,25 +9,25 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.diagnostics.straggler_rules import (
-    End,
-    Group,
-    Lane,
-    Mark,
-    Rank,
-    Verdict,
-    judge,
+    CollectiveMark,
+    CommunicatorTimes,
+    LaneStats,
+    LinkEnd,
+    RankId,
+    Straggler,
+    find_straggler,
     unknown,
 )
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
-__all__ = ["Verdict", "Watch", "look_back", "verdict_of"]
+__all__ = ["Straggler", "StragglerMonitor", "recent_straggler", "straggler_of"]
 
 _LONGEST_SECONDS = 600.0
 
 
-class Watch:
+class StragglerMonitor:
     """Keep one for as long as the job's incarnation and nodes stay the same."""
 
     def __init__(self, job: ClusterJob, cluster: Cluster) -> None:
@@ -35,11 +35,11 @@ class Watch:
         self._since = time.monotonic()
         self._to_clear = 0.0
 
-    def look(self) -> Verdict:
+    def check(self) -> Straggler:
         """Judge the time since the last verdict other than `unknown`, so that no evidence counts twice."""
         now = time.monotonic()
         seconds = min(now - self._since, _LONGEST_SECONDS)
-        verdict = look_back(self._job, self._cluster, seconds)
+        verdict = recent_straggler(self._job, self._cluster, seconds)
         # Within a part of one long step, even a late rank may look equal.
         if verdict.kind == "none" and seconds < self._to_clear:
             return unknown("too little time has passed since the last verdict")
@@ -48,7 +48,7 @@ class Watch:
         return verdict
 
 
-def look_back(job: ClusterJob, cluster: Cluster, seconds: float) -> Verdict:
+def recent_straggler(job: ClusterJob, cluster: Cluster, seconds: float) -> Straggler:
     """Judge the last `seconds`. A node that can't be asked makes the verdict `unknown`."""
     question = {"job": job.id, "seconds": seconds}
     try:
@@ -60,21 +60,21 @@ def look_back(job: ClusterJob, cluster: Cluster, seconds: float) -> Verdict:
             answers = answers_of(ask_all(calls))
     except CwError as error:
         return unknown(error.message)
-    return verdict_of([(node, answer) for (node, _), answer in answers.items()])
+    return straggler_of([(node, answer) for (node, _), answer in answers.items()])
 
 
-def verdict_of(trees: Sequence[tuple[str, Facts]]) -> Verdict:
+def straggler_of(trees: Sequence[tuple[str, Facts]]) -> Straggler:
     """:param trees: each one's node, and its
     :func:`cw_snapshot.coordinator.node.monitoring.wait_times.of_processes`.
     """
     if silent := [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]:
         return unknown(*silent)
     processes = [(node, process) for node, tree in trees for process in tree["processes"]]
-    return judge(_groups(processes), list(_lanes(processes)))
+    return find_straggler(_groups(processes), list(_lanes(processes)))
 
 
-def _groups(processes: Sequence[tuple[str, Facts]]) -> list[Group]:
-    found: dict[tuple[str, int], dict[Rank, dict[int, Mark]]] = defaultdict(dict)
+def _groups(processes: Sequence[tuple[str, Facts]]) -> list[CommunicatorTimes]:
+    found: dict[tuple[str, int], dict[RankId, dict[int, CollectiveMark]]] = defaultdict(dict)
     untimed = set()
     for node, process in processes:
         comms, number = process.get("communicators", []), process["rank"]
@@ -82,16 +82,19 @@ def _groups(processes: Sequence[tuple[str, Facts]]) -> list[Group]:
             number = max(comms, key=lambda comm: comm["ranks"])["rank"]
         untimed |= {comm["id"] for comm in comms if comm.get("sent_to_itself")}
         for comm in comms:
-            found[comm["id"], comm["ranks"]][Rank(number, node, process["pid"])] = {
-                mark["before"]: Mark(mark["at_us"] / 1e6, mark["inside_us"] / 1e6) for mark in comm["marks"]
+            found[comm["id"], comm["ranks"]][RankId(number, node, process["pid"])] = {
+                mark["before"]: CollectiveMark(mark["at_us"] / 1e6, mark["inside_us"] / 1e6)
+                for mark in comm["marks"]
             }
-    return [Group(size, marks, name not in untimed) for (name, size), marks in found.items()]
+    return [CommunicatorTimes(size, marks, name not in untimed) for (name, size), marks in found.items()]
 
 
-def _lanes(processes: Sequence[tuple[str, Facts]]) -> Iterator[Lane]:
-    ends = [(End(node, lane["nic"]), lane) for node, one in processes for lane in one.get("lanes", [])]
+def _lanes(processes: Sequence[tuple[str, Facts]]) -> Iterator[LaneStats]:
+    ends = [(LinkEnd(node, lane["nic"]), lane) for node, one in processes for lane in one.get("lanes", [])]
     targets = {lane["id"]: end for end, lane in ends if lane["role"] == "receive"}
     for end, lane in ends:
         if lane["role"] == "send" and lane["id"] in targets:
             busy = lane["waited_us"] / max(1, lane["span_us"])
-            yield Lane(end, targets[lane["id"]], lane["samples"], busy, lane["rate"], lane["chunk_us"] / 1e6)
+            yield LaneStats(
+                end, targets[lane["id"]], lane["samples"], busy, lane["rate"], lane["chunk_us"] / 1e6
+            )

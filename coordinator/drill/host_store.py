@@ -21,7 +21,7 @@ T = TypeVar("T")
 _CLONE_NEWNET = 0x40000000
 
 
-def leave_network() -> None:
+def enter_empty_network() -> None:
     """Put this thread, and the threads and processes that it starts from now on, into a new, empty network
     namespace.
 
@@ -33,7 +33,7 @@ def leave_network() -> None:
         raise OSError(number, os.strerror(number), "a new network namespace")
 
 
-class OutsideBackend(Backend):
+class HostNetworkBackend(Backend):
     """Delegates to another backend, in threads that start immediately.
 
     :param threads: maximum concurrent calls; further calls wait.
@@ -48,7 +48,7 @@ class OutsideBackend(Backend):
             self._pool.submit(everybody.wait)
         everybody.wait()
 
-    def _there(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def _call_on_host(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return self._pool.submit(function, *args, **kwargs).result()
 
     @property
@@ -56,25 +56,25 @@ class OutsideBackend(Backend):
         return self._inner.location
 
     def put(self, name: str, data: Bytes) -> None:
-        self._there(self._inner.put, name, data)
+        self._call_on_host(self._inner.put, name, data)
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        return self._there(self._inner.put_if_absent, name, data)
+        return self._call_on_host(self._inner.put_if_absent, name, data)
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
-        return self._there(self._inner.get_range, name, offset, length)
+        return self._call_on_host(self._inner.get_range, name, offset, length)
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
-        return iter(self._there(lambda: [*self._inner.list(prefix)]))
+        return iter(self._call_on_host(lambda: [*self._inner.list(prefix)]))
 
     def head(self, name: str) -> int | None:
-        return self._there(self._inner.head, name)
+        return self._call_on_host(self._inner.head, name)
 
     def delete(self, name: str) -> None:
-        self._there(self._inner.delete, name)
+        self._call_on_host(self._inner.delete, name)
 
     def clock(self) -> float | None:
-        return self._there(self._inner.clock)
+        return self._call_on_host(self._inner.clock)
 
     def check_writable(self) -> None:
-        self._there(self._inner.check_writable)
+        self._call_on_host(self._inner.check_writable)

@@ -18,7 +18,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.mounts import Mount, visible_to
 from cw_snapshot.snapshot.native import tool
 
-_KERNELS_OWN = frozenset(
+_VIRTUAL_FILE_SYSTEMS = frozenset(
     [
         "autofs",
         "binfmt_misc",
@@ -60,25 +60,25 @@ class NotIsolatedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class Cover(Enum):
+class MountProtection(Enum):
     """How a place is protected."""
 
     OVERLAY = "overlay"
     READ_ONLY = "read-only"
 
 
-def places(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]:
+def paths_to_protect(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]:
     """What has to be protected, parents first; pure.
 
     :param roots: the folders in `/`: an overlay over `/` itself would not be seen.
     """
     points = {mount.point for mount in mounts}
-    kept = {m.point for m in mounts if m.kind not in _KERNELS_OWN and m.point != "/"}
+    kept = {m.point for m in mounts if m.kind not in _VIRTUAL_FILE_SYSTEMS and m.point != "/"}
     kept |= {root for root in roots if root not in points}
     return sorted(p for p in kept if not any(p == left or p.startswith(f"{left}/") for left in _LEFT_ALONE))
 
 
-def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, Cover]:
+def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtection]:
     """Protect all files of this machine from this process and its children.
 
     :param memory: an empty folder that gets the tmpfs with what is written.
@@ -87,8 +87,8 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, Cover]:
     :raises NotIsolatedError: one can't be.
     """
     roots = [entry.path for entry in os.scandir("/") if entry.is_dir(follow_symlinks=False)]
-    found = places(visible_to(os.getpid()).values(), roots)
-    covers: dict[str, Cover] = {}
+    found = paths_to_protect(visible_to(os.getpid()).values(), roots)
+    covers: dict[str, MountProtection] = {}
     with ExitStack() as stack:
 
         def opened(path: str | Path) -> str:
@@ -105,7 +105,7 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, Cover]:
                 lower[place] = opened(place)
         kept = {path: opened(path) for path in shared}
         for number, (place, source) in enumerate(lower.items()):
-            covers[place] = _cover(place, source, f"{upper}/{number}")
+            covers[place] = _protect(place, source, f"{upper}/{number}")
         for path, source in kept.items():
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
@@ -121,7 +121,7 @@ def empty_folders(folders: Iterable[Path]) -> None:
         _mount("tmpfs", str(folder), "tmpfs", 0, "mode=755")
 
 
-def _cover(place: str, source: str, layer: str) -> Cover:
+def _protect(place: str, source: str, layer: str) -> MountProtection:
     if Path(source).is_dir():
         for part in ("upper", "work"):
             Path(layer, part).mkdir(parents=True)
@@ -131,10 +131,10 @@ def _cover(place: str, source: str, layer: str) -> Cover:
         with suppress(NotIsolatedError):
             options = f"lowerdir={source},upperdir={layer}/upper,workdir={layer}/work"
             _mount("overlay", place, "overlay", 0, options)
-            return Cover.OVERLAY
+            return MountProtection.OVERLAY
     _mount(source, place, None, _MS_BIND)
     _mount(None, place, None, _MS_BIND | _MS_REMOUNT | _MS_RDONLY)
-    return Cover.READ_ONLY
+    return MountProtection.READ_ONLY
 
 
 def _mount(source: str | None, target: str, kind: str | None, flags: int, options: str = "") -> None:
@@ -144,7 +144,7 @@ def _mount(source: str | None, target: str, kind: str | None, flags: int, option
         raise NotIsolatedError(why=f"{target}: {os.strerror(ctypes.get_errno())}")
 
 
-def own_addresses(addresses: Iterable[str]) -> None:
+def set_up_loopback(addresses: Iterable[str]) -> None:
     """Bring up the loopback interface of an empty network namespace, with the addresses that a job had.
 
     :raises NotIsolatedError: that did not work.

@@ -12,8 +12,8 @@ from pathlib import Path
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.drill.isolation import empty_folders
 from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
-from cw_snapshot.coordinator.operations.executor import Progress, Quiet, Site
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -82,12 +82,14 @@ def restore_on_lab(
     nodes = [node["node"] for node in json.loads(done.stdout)["nodes"]]
     lab = Path("/run/cw-snapshot/labs") / _LAB
     cluster = Cluster.load(lab / "cluster.json")
-    site = AgentSite(JobRecords(settings.state_dir), settings, nodes, cluster)
-    changed = restore_anyhow(commit, site, repository, Quiet())
+    site = ClusterExecutor(JobRecords(settings.state_dir), settings, nodes, cluster)
+    changed = restore_despite_changed_files(commit, site, repository, NoProgress())
     return [tree_store(lab / "nodes" / node, number) for number, node in enumerate(nodes)], changed
 
 
-def restore_anyhow(commit: Commit, site: Site, repository: Repository, progress: Progress) -> list[str]:
+def restore_despite_changed_files(
+    commit: Commit, site: Executor, repository: Repository, progress: ProgressSink
+) -> list[str]:
     """Truncate files where possible, else use them as they are. Returns the messages about the latter."""
     changed: list[str] = []
     for files in (FilePolicy.REWIND, FilePolicy.KEEP):

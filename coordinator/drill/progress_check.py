@@ -12,13 +12,13 @@ from typing import Any
 
 from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 _POLL = timedelta(milliseconds=100)
 
 
 @dataclass(frozen=True, slots=True)
-class Rank:
+class RankActivity:
     """One rank while it was watched; of a job without ranks, all its processes together."""
 
     rank: int | None
@@ -36,7 +36,7 @@ class DrillReport:
     watched_seconds: float = 0.0
     ended: str = ""
     """How the job ended while it was watched; empty if it kept running."""
-    ranks: list[Rank] = field(default_factory=list)
+    ranks: list[RankActivity] = field(default_factory=list)
     output_bytes: int = 0
     """What it printed into its logs."""
     changed_files: list[str] = field(default_factory=list)
@@ -50,25 +50,25 @@ class DrillReport:
         return asdict(self)
 
 
-def watch(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -> None:
+def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -> None:
     """Watch a job for a while and record its activity in the report.
 
     :param stores: one for each of its trees.
     """
-    printed = _printed(report.job, stores)
-    living: list[Member] = []
+    printed = _log_bytes(report.job, stores)
+    living: list[TreeProcess] = []
     for store in stores:
         with suppress(tree.TreeGoneError, procfs.ProcessGoneError):  # it has ended already
             living += tree.find(store.find(report.job).record.root_pid).living
-    ranks = ranks_of(living, _rank)
-    before = {rank: _cpu(processes) for rank, processes in ranks.items()}
+    ranks = group_by_rank(living, _rank)
+    before = {rank: _cpu_seconds(processes) for rank, processes in ranks.items()}
     begun = time.monotonic()
-    while not (ended := _ended(report.job, stores)):
+    while not (ended := _ended_trees(report.job, stores)):
         if time.monotonic() - begun >= run_for.total_seconds():
             break
         time.sleep(_POLL.total_seconds())
     report.watched_seconds = round(time.monotonic() - begun, 3)
-    report.output_bytes = _printed(report.job, stores) - printed
+    report.output_bytes = _log_bytes(report.job, stores) - printed
     if ended:
         report.ended = ended[0].describe()
         report.problems += [
@@ -76,24 +76,24 @@ def watch(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -
         ]
         return
     for rank, processes in ranks.items():
-        used = _cpu(processes) - before[rank]
-        report.ranks.append(Rank(rank, len(processes), round(used, 6)))
+        used = _cpu_seconds(processes) - before[rank]
+        report.ranks.append(RankActivity(rank, len(processes), round(used, 6)))
         if used <= 0:
             name = "the job" if rank is None else f"rank {rank}"
             pids = ", ".join(str(m.ns_pid) for m in processes)
             report.problems.append(f"{name} (pid {pids}) used no CPU time")
 
 
-def _ended(job: str, stores: Sequence[JobStore]) -> list[JobView]:
+def _ended_trees(job: str, stores: Sequence[JobStore]) -> list[JobView]:
     """The trees that have ended."""
     return [view for store in stores if not (view := store.find(job)).runs]
 
 
-def ranks_of(
-    members: Sequence[Member], rank_of: Callable[[Member], int | None]
-) -> dict[int | None, list[Member]]:
+def group_by_rank(
+    members: Sequence[TreeProcess], rank_of: Callable[[TreeProcess], int | None]
+) -> dict[int | None, list[TreeProcess]]:
     """Group processes by the rank in their environment. Without ranks, all form one group."""
-    found: dict[int | None, list[Member]] = {}
+    found: dict[int | None, list[TreeProcess]] = {}
     for member in members:
         found.setdefault(rank_of(member), []).append(member)
     if len(found) > 1:
@@ -101,7 +101,7 @@ def ranks_of(
     return dict(sorted(found.items(), key=lambda group: group[0] or 0))
 
 
-def _rank(member: Member) -> int | None:
+def _rank(member: TreeProcess) -> int | None:
     with suppress(OSError, ValueError):
         for word in Path(f"/proc/{member.pid}/environ").read_bytes().split(b"\0"):
             if word.startswith(b"RANK="):
@@ -109,7 +109,7 @@ def _rank(member: Member) -> int | None:
     return None
 
 
-def _cpu(members: Sequence[Member]) -> float:
+def _cpu_seconds(members: Sequence[TreeProcess]) -> float:
     """Seconds that processes have run, to the nanosecond: a rank that only waits for others wakes rarely."""
     total = 0
     for member in members:
@@ -120,7 +120,7 @@ def _cpu(members: Sequence[Member]) -> float:
     return total / 1e9
 
 
-def _printed(job: str, stores: Sequence[JobStore]) -> int:
+def _log_bytes(job: str, stores: Sequence[JobStore]) -> int:
     """Bytes in the logs of all trees."""
     total = 0
     for store in stores:

@@ -7,7 +7,7 @@ The command re-executes itself in new pid and mount namespaces, so its exit kill
     network   a new namespace with nothing but the addresses that the job had
     nodes     several are simulated by a lab in there (:mod:`lab`)
     restore   the usual one, with a state directory of its own
-    watch     does every rank use CPU time? (:mod:`watch`)
+    watch     does every rank use CPU time? (:mod:`check_progress`)
 """
 
 from __future__ import annotations
@@ -26,19 +26,24 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.drill.host_store import OutsideBackend, leave_network
-from cw_snapshot.coordinator.drill.isolation import Cover, NotIsolatedError, isolate_files, own_addresses
-from cw_snapshot.coordinator.drill.lab import local_copy, restore_anyhow, restore_on_lab
-from cw_snapshot.coordinator.drill.progress_check import DrillReport, watch
+from cw_snapshot.coordinator.drill.host_store import HostNetworkBackend, enter_empty_network
+from cw_snapshot.coordinator.drill.isolation import (
+    MountProtection,
+    NotIsolatedError,
+    isolate_files,
+    set_up_loopback,
+)
+from cw_snapshot.coordinator.drill.lab import local_copy, restore_despite_changed_files, restore_on_lab
+from cw_snapshot.coordinator.drill.progress_check import DrillReport, check_progress
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
-from cw_snapshot.coordinator.operations.executor import Progress
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine, is_of_cluster
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
@@ -56,7 +61,7 @@ _STORE_THREADS = 4
 """Threads in addition to those that read pages."""
 _KEPT = timedelta(days=7)
 """Logs of a drill that failed."""
-_NOWHERE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
+_NON_ROUTABLE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
 """Prefixes of addresses that every namespace has, or none has."""
 
 
@@ -81,7 +86,7 @@ class NoProgressError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def refuse_to_crowd(commit: Commit) -> None:
+def check_free_memory(commit: Commit) -> None:
     """:raises NoRoomForDrillError: what runs here would be short of memory."""
     needed = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
     available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
@@ -91,7 +96,7 @@ def refuse_to_crowd(commit: Commit) -> None:
         )
 
 
-def die_first(pids: Iterable[int]) -> None:
+def prefer_for_oom_kill(pids: Iterable[int]) -> None:
     """If memory runs out nevertheless, let the kernel kill these before any other process."""
     for pid in pids:
         with suppress(OSError):  # it has ended
@@ -105,21 +110,21 @@ def isolated_command(words: Sequence[str]) -> list[str]:
 
 
 def drill(
-    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: Progress
+    token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: ProgressSink
 ) -> DrillReport:
     """Restore a snapshot, watch it run, and end it. Only behind :func:`isolated_command`.
 
     :raises NoProgressError: a rank does nothing, or has ended.
     """
-    backend = OutsideBackend(opened.backend, settings.threads + _STORE_THREADS)
+    backend = HostNetworkBackend(opened.backend, settings.threads + _STORE_THREADS)
     repository = Repository(backend, opened.config, opened.opened_by)
     ref = repository.find(token)
-    with _on_record(settings, repository, ref):
+    with _audited(settings, repository, ref):
         return _drill(repository.read_commit(ref), repository, settings, run_for, progress)
 
 
 @contextmanager
-def _on_record(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
+def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
     """Write the audit lines from a thread that keeps today's mounts: what the others write will not stay."""
     line = audit.on_repository(settings, "drill", repository, ref)
     with ThreadPoolExecutor(1) as outside, ExitStack() as end:
@@ -131,26 +136,26 @@ def _on_record(settings: Settings, repository: Repository, ref: SnapshotRef) -> 
 
 
 def _drill(
-    commit: Commit, repository: Repository, settings: Settings, run_for: timedelta, progress: Progress
+    commit: Commit, repository: Repository, settings: Settings, run_for: timedelta, progress: ProgressSink
 ) -> DrillReport:
     ref = commit.ref
     check_targets(commit)
-    refuse_to_crowd(commit)
-    die_first([os.getpid()])
-    _forget_old(settings.state_dir / "drills")
-    folder = make_private(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
+    check_free_memory(commit)
+    prefer_for_oom_kill([os.getpid()])
+    _delete_old_drills(settings.state_dir / "drills")
+    folder = make_private_dir(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
     report = DrillReport(ref.job, ref.snapshot)
     begun = time.monotonic()
     url = settings.repository or ""
     if is_of_cluster(commit) and "://" in url:
         url = str(folder / "repository")
         repository = local_copy(repository, commit, Path(url), settings)
-    covers = isolate_files(make_private(folder / "memory"), [folder.parent])
-    report.read_only = [place for place, cover in covers.items() if cover is Cover.READ_ONLY]
-    leave_network()
+    covers = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
+    report.read_only = [place for place, cover in covers.items() if cover is MountProtection.READ_ONLY]
+    enter_empty_network()
     inside = replace(settings, state_dir=folder, repository=url)
     if is_of_cluster(commit):
-        own_addresses([])
+        set_up_loopback([])
         stores, report.changed_files = restore_on_lab(commit, repository, inside)
     else:
         stores = [JobStore(folder)]
@@ -158,8 +163,10 @@ def _drill(
     report.restore_seconds = round(time.monotonic() - begun, 3)
     for store in stores:  # they have the score that the job had
         with suppress(TreeGoneError, ProcessGoneError):
-            die_first(member.pid for member in find_tree(store.find(ref.job).record.root_pid).living)
-    watch(report, stores, run_for)
+            prefer_for_oom_kill(
+                member.pid for member in find_tree(store.find(ref.job).record.root_pid).living
+            )
+    check_progress(report, stores, run_for)
     if report.problems:
         for number, store in enumerate(stores):
             with suppress(OSError):  # what was written elsewhere is gone with us
@@ -173,13 +180,15 @@ def _drill(
 
 
 def _restore_here(
-    commit: Commit, repository: Repository, settings: Settings, progress: Progress
+    commit: Commit, repository: Repository, settings: Settings, progress: ProgressSink
 ) -> list[str]:
-    own_addresses(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
-    return restore_anyhow(commit, ThisMachine(JobRecords(settings.state_dir), settings), repository, progress)
+    set_up_loopback(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
+    return restore_despite_changed_files(
+        commit, LocalExecutor(JobRecords(settings.state_dir), settings), repository, progress
+    )
 
 
-def _forget_old(drills: Path) -> None:
+def _delete_old_drills(drills: Path) -> None:
     """Remove old leftovers of failed drills."""
     with suppress(OSError):
         for folder in drills.iterdir():
@@ -190,4 +199,4 @@ def _forget_old(drills: Path) -> None:
 def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
     """The job's network addresses."""
     found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
-    return {address for address in found if address and not address.startswith(_NOWHERE)}
+    return {address for address in found if address and not address.startswith(_NON_ROUTABLE)}

@@ -8,7 +8,7 @@ from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
+class GoodputInput:
     """A value as the file spells it. A `fitted` one was chosen so that a published result comes out."""
 
     value: str
@@ -17,7 +17,7 @@ class Input:
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
+class PublishedResult:
     """Somebody else's result for a strategy, and the model and field that correspond to it."""
 
     strategy: str
@@ -31,78 +31,86 @@ _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
 
 _FLEET = {
-    "gpus": Input("4096", "assumption", "an example"),
-    "gpus_per_node": Input("8", "assumption", "a usual node"),
-    "gpu_hour_price": Input("3", "published", f"{_COSTS}, in dollars"),
-    "work": Input("30d", "assumption", "an example"),
-    "mtbf": Input("3.09h@16384", "published", "Meta, The Llama 3 Herd of Models: 419 failures in 54 days"),
-    "arrivals": Input("exponential", "assumption", "failures are independent"),
-    "checkpoint_interval": Input("optimal", "assumption", "Daly's interval"),
-    "checkpoint_pause": Input("1m", "assumption", "a synchronous write"),
-    "checkpoint_lag": Input("0s", "assumption", "a synchronous write"),
-    "checkpoint_restart": Input("10m", "published", "SemiAnalysis, ClusterMAX: 10 to 15 min"),
-    "snapshot_interval": Input("optimal", "assumption", "Daly's interval"),
-    "snapshot_pause": Input("40s", "assumption", f"{_UNMEASURED}: 80 GB out at 3 GB/s, back at 6 GB/s"),
-    "snapshot_lag": Input("5m", "assumption", f"{_UNMEASURED}: 640 GB a node at about 2 GB/s"),
-    "snapshot_restart": Input("6m", "assumption", f"{_UNMEASURED}: 1 min to detect, 5 min to restore"),
-    "migration_share": Input("30%", "assumption", "only failures that give warning"),
-    "migration_pause": Input("10m", "assumption", f"{_UNMEASURED}: 5 min to take, 5 min to restore"),
-    "spares": Input("2", "assumption", "an example"),
-    "spare_cost": Input("100%", "assumption", "spares are idle"),
-    "spare_refill": Input("1d", "assumption", "a repair"),
-    "wait_without_spare": Input("10m", "published", _COSTS),
-    "seed": Input("1", "assumption", "any will do"),
+    "gpus": GoodputInput("4096", "assumption", "an example"),
+    "gpus_per_node": GoodputInput("8", "assumption", "a usual node"),
+    "gpu_hour_price": GoodputInput("3", "published", f"{_COSTS}, in dollars"),
+    "work": GoodputInput("30d", "assumption", "an example"),
+    "mtbf": GoodputInput(
+        "3.09h@16384", "published", "Meta, The Llama 3 Herd of Models: 419 failures in 54 days"
+    ),
+    "arrivals": GoodputInput("exponential", "assumption", "failures are independent"),
+    "checkpoint_interval": GoodputInput("optimal", "assumption", "Daly's interval"),
+    "checkpoint_pause": GoodputInput("1m", "assumption", "a synchronous write"),
+    "checkpoint_lag": GoodputInput("0s", "assumption", "a synchronous write"),
+    "checkpoint_restart": GoodputInput("10m", "published", "SemiAnalysis, ClusterMAX: 10 to 15 min"),
+    "snapshot_interval": GoodputInput("optimal", "assumption", "Daly's interval"),
+    "snapshot_pause": GoodputInput(
+        "40s", "assumption", f"{_UNMEASURED}: 80 GB out at 3 GB/s, back at 6 GB/s"
+    ),
+    "snapshot_lag": GoodputInput("5m", "assumption", f"{_UNMEASURED}: 640 GB a node at about 2 GB/s"),
+    "snapshot_restart": GoodputInput("6m", "assumption", f"{_UNMEASURED}: 1 min to detect, 5 min to restore"),
+    "migration_share": GoodputInput("30%", "assumption", "only failures that give warning"),
+    "migration_pause": GoodputInput("10m", "assumption", f"{_UNMEASURED}: 5 min to take, 5 min to restore"),
+    "spares": GoodputInput("2", "assumption", "an example"),
+    "spare_cost": GoodputInput("100%", "assumption", "spares are idle"),
+    "spare_refill": GoodputInput("1d", "assumption", "a repair"),
+    "wait_without_spare": GoodputInput("10m", "published", _COSTS),
+    "seed": GoodputInput("1", "assumption", "any will do"),
 }
 _COMPARISON = _FLEET | {
-    "checkpoint_pause": Input("0s", "assumption", "not counted separately"),
-    "checkpoint_lag": Input("0s", "assumption", "not counted separately"),
-    "snapshot_interval": Input("off", "assumption", "not part of the comparison"),
-    "spares": Input("0", "assumption", "not counted separately"),
-    "wait_without_spare": Input("0s", "assumption", "part of the fitted times"),
+    "checkpoint_pause": GoodputInput("0s", "assumption", "not counted separately"),
+    "checkpoint_lag": GoodputInput("0s", "assumption", "not counted separately"),
+    "snapshot_interval": GoodputInput("off", "assumption", "not part of the comparison"),
+    "spares": GoodputInput("0", "assumption", "not counted separately"),
+    "wait_without_spare": GoodputInput("0s", "assumption", "part of the fitted times"),
 }
 _HOURLY = _COMPARISON | {
-    "gpus": Input("64", "published", _BENCHMARK),
-    "work": Input("400m", "fitted", "8 s for each of the published 3,000 steps"),
-    "mtbf": Input("1h", "published", _BENCHMARK),
-    "arrivals": Input("uniform", "published", f"{_BENCHMARK}: 45 to 75 min"),
-    "checkpoint_interval": Input("800s", "fitted", "8 s for each of the published 100 steps"),
-    "checkpoint_restart": Input("25.7m", "fitted", "to 818 min"),
-    "migration_share": Input("100%", "assumption", "TorchPass handled every injected failure"),
-    "migration_pause": Input("47s", "fitted", "to TorchPass's 405 min"),
+    "gpus": GoodputInput("64", "published", _BENCHMARK),
+    "work": GoodputInput("400m", "fitted", "8 s for each of the published 3,000 steps"),
+    "mtbf": GoodputInput("1h", "published", _BENCHMARK),
+    "arrivals": GoodputInput("uniform", "published", f"{_BENCHMARK}: 45 to 75 min"),
+    "checkpoint_interval": GoodputInput("800s", "fitted", "8 s for each of the published 100 steps"),
+    "checkpoint_restart": GoodputInput("25.7m", "fitted", "to 818 min"),
+    "migration_share": GoodputInput("100%", "assumption", "TorchPass handled every injected failure"),
+    "migration_pause": GoodputInput("47s", "fitted", "to TorchPass's 405 min"),
 }
 _CALCULATOR = _COMPARISON | {
-    "gpus": Input("4096", "published", "SemiAnalysis, ClusterMAX calculator"),
-    "mtbf": Input("7.9h@1024", "assumption", "scales a point of arXiv 2410.21680, whose node rate is lower"),
-    "checkpoint_interval": Input("25m", "fitted", "only interval / 2 + restart follows from the result"),
-    "migration_share": Input("90%", "published", "Clockwork's guarantee for TorchPass"),
+    "gpus": GoodputInput("4096", "published", "SemiAnalysis, ClusterMAX calculator"),
+    "mtbf": GoodputInput(
+        "7.9h@1024", "assumption", "scales a point of arXiv 2410.21680, whose node rate is lower"
+    ),
+    "checkpoint_interval": GoodputInput(
+        "25m", "fitted", "only interval / 2 + restart follows from the result"
+    ),
+    "migration_share": GoodputInput("90%", "published", "Clockwork's guarantee for TorchPass"),
 }
 _GOLD = _CALCULATOR | {
-    "checkpoint_restart": Input("3.7m", "fitted", "to 13.7%"),
-    "migration_pause": Input("1.9m", "fitted", "to TorchPass's 2.8%"),
+    "checkpoint_restart": GoodputInput("3.7m", "fitted", "to 13.7%"),
+    "migration_pause": GoodputInput("1.9m", "fitted", "to TorchPass's 2.8%"),
 }
 _SILVER = _CALCULATOR | {
-    "checkpoint_restart": Input("21.3m", "fitted", "to 28.5%"),
-    "migration_pause": Input("9.8m", "fitted", "to TorchPass's 10.3%"),
+    "checkpoint_restart": GoodputInput("21.3m", "fitted", "to 28.5%"),
+    "migration_pause": GoodputInput("9.8m", "fitted", "to TorchPass's 10.3%"),
 }
 
-EXAMPLES: Mapping[str, Mapping[str, Input]] = {
+EXAMPLES: Mapping[str, Mapping[str, GoodputInput]] = {
     "fleet": _FLEET,
     "hourly": _HOURLY,
     "gold": _GOLD,
     "silver": _SILVER,
 }
-PUBLISHED: Mapping[str, tuple[Published, ...]] = {
+PUBLISHED: Mapping[str, tuple[PublishedResult, ...]] = {
     "hourly": (
-        Published("checkpoints", "simulated", "wall_seconds", 818 * 60),
-        Published("checkpoints+migration", "simulated", "wall_seconds", 405 * 60),
+        PublishedResult("checkpoints", "simulated", "wall_seconds", 818 * 60),
+        PublishedResult("checkpoints+migration", "simulated", "wall_seconds", 405 * 60),
     ),
     "gold": (
-        Published("checkpoints", "linear", "loss", 0.137),
-        Published("checkpoints+migration", "linear", "loss", 0.028),
+        PublishedResult("checkpoints", "linear", "loss", 0.137),
+        PublishedResult("checkpoints+migration", "linear", "loss", 0.028),
     ),
     "silver": (
-        Published("checkpoints", "linear", "loss", 0.285),
-        Published("checkpoints+migration", "linear", "loss", 0.103),
+        PublishedResult("checkpoints", "linear", "loss", 0.285),
+        PublishedResult("checkpoints+migration", "linear", "loss", 0.103),
     ),
 }
 """Only printed beside our results; the models never see them."""

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.goodput.examples import EXAMPLES, PUBLISHED, Input, Published
-from cw_snapshot.coordinator.goodput.models import MOST_FAILURES, Fleet
+from cw_snapshot.coordinator.goodput.examples import EXAMPLES, PUBLISHED, GoodputInput, PublishedResult
+from cw_snapshot.coordinator.goodput.models import MAX_FAILURES, Fleet
 from cw_snapshot.coordinator.input_files import GOODPUT
 from cw_snapshot.coordinator.settings import parse_duration
-from cw_snapshot.coordinator.strict_yaml import YamlError, lines_of, read_yaml
+from cw_snapshot.coordinator.strict_yaml import YamlError, key_lines, read_yaml
 from cw_snapshot.errors import CwError, ExitCode
 
 _LONGEST = timedelta(days=365_000)
@@ -104,18 +104,18 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Inputs:
+class GoodputInputs:
     """An example, with the user's changes."""
 
     example: str
-    values: Mapping[str, Input]
+    values: Mapping[str, GoodputInput]
 
     def fleet(self) -> Fleet:
         parsed = {name: _parse(name, given.value) for name, given in self.values.items()}
         seconds, gpus = parsed.pop("mtbf")
         return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
 
-    def published(self) -> tuple[Published, ...]:
+    def published(self) -> tuple[PublishedResult, ...]:
         """The published results for these inputs; none once more than the seed is changed."""
         changed = {name for name, given in self.values.items() if given.origin == "yours"}
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
@@ -136,7 +136,7 @@ class Inputs:
         return "\n".join(lines)
 
 
-def read_inputs(path: Path) -> Inputs:
+def read_inputs(path: Path) -> GoodputInputs:
     """:raises GoodputInputsError: lists all errors."""
     try:
         text = GOODPUT.read(path).decode()
@@ -146,7 +146,7 @@ def read_inputs(path: Path) -> Inputs:
     return parse_inputs(text, path)
 
 
-def parse_inputs(text: str, path: Path) -> Inputs:
+def parse_inputs(text: str, path: Path) -> GoodputInputs:
     """A value that equals the example's keeps its origin, so a fitted one stays labelled.
 
     :raises GoodputInputsError: lists all errors.
@@ -162,7 +162,7 @@ def parse_inputs(text: str, path: Path) -> Inputs:
         raise GoodputInputsError(path=path, evidence=mistakes) from error
     if not isinstance(data, dict):
         raise GoodputInputsError(path=path, evidence=[told(1, "must have lines such as `gpus: 512`")])
-    lines, mistakes = lines_of(root), []
+    lines, mistakes = key_lines(root), []
     for name, value in data.items():
         try:
             _parse(str(name), value)
@@ -174,8 +174,8 @@ def parse_inputs(text: str, path: Path) -> Inputs:
     values = dict(EXAMPLES[example])
     for name, value in data.items():
         if _parse(name, value) != _parse(name, values[name].value):
-            values[name] = Input("".join(value.split()), "yours", f"instead of {values[name].value}")
-    inputs = Inputs(example, values)
+            values[name] = GoodputInput("".join(value.split()), "yours", f"instead of {values[name].value}")
+    inputs = GoodputInputs(example, values)
     if problem := _problem(inputs.fleet()):
         raise GoodputInputsError(path=path, evidence=[told(None, problem)])
     return inputs
@@ -198,10 +198,10 @@ def _is_plain_time(name: str, text: str) -> bool:
 
 
 def _problem(fleet: Fleet) -> str | None:
-    if (failures := fleet.work / fleet.mtbf) > MOST_FAILURES:
+    if (failures := fleet.work / fleet.mtbf) > MAX_FAILURES:
         return (
             f"the job fails every {fleet.mtbf:,.1f} s, or {failures:.0f} times, and the limit is "
-            f"{MOST_FAILURES}: check `mtbf`, or shorten `work`"
+            f"{MAX_FAILURES}: check `mtbf`, or shorten `work`"
         )
     if fleet.checkpoint_interval == fleet.snapshot_interval == "off" and not fleet.migration_share:
         return "nothing to compare: both intervals are off, and migration_share is 0%"

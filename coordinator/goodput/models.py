@@ -13,9 +13,9 @@ from random import Random
 from statistics import fmean, stdev
 from typing import Literal
 
-from cw_snapshot.coordinator.policy.schedule.interval import choose, cost
+from cw_snapshot.coordinator.policy.schedule.interval import choose_interval, lost_fractions
 
-MOST_FAILURES = 5000
+MAX_FAILURES = 5000
 """The largest `work / mtbf`. With the next three, it bounds the failures drawn for a strategy: a million."""
 _SLOWEST = 10
 _FEWEST_RUNS = 20
@@ -67,7 +67,7 @@ class _Strategy:
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class LossEstimate:
     """One model's answer. `loss`, its `parts` and its 95% `margin` are shares of the paid GPU time."""
 
     loss: float
@@ -80,26 +80,26 @@ class Estimate:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class StrategyResult:
     """One strategy. An estimate is None above a loss of 90%, the interval if the job never saves."""
 
     strategy: str
     interval_seconds: float | None
-    simulated: Estimate | None
-    linear: Estimate | None
+    simulated: LossEstimate | None
+    linear: LossEstimate | None
 
 
-def compare(fleet: Fleet) -> list[Result]:
+def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
     """Both models' answers for each strategy that the fleet has."""
     return [
-        Result(
+        StrategyResult(
             s.name, s.interval if s.interval < fleet.work else None, _simulate(fleet, s), _linear(fleet, s)
         )
         for s in _strategies(fleet)
     ]
 
 
-def least(results: list[Result]) -> list[str]:
+def best_strategies(results: list[StrategyResult]) -> list[str]:
     """The strategy with the least simulated loss, then those that the simulation can't tell from it."""
     ranked = sorted(((r.simulated, r.strategy) for r in results if r.simulated), key=lambda e: e[0].loss)
     if not ranked:
@@ -128,12 +128,16 @@ def _optimal(fleet: Fleet, pause: float, lag: float, moved: float) -> float:
     if moved == 1:
         return fleet.work
     mtbf = fleet.mtbf / (1 - moved)
-    return choose(pause=pause, durable=lag, mtbf_per_node=mtbf, nodes=1, least=1, most=fleet.work).seconds
+    return choose_interval(
+        pause=pause, durable=lag, mtbf_per_node=mtbf, nodes=1, least=1, most=fleet.work
+    ).seconds
 
 
-def _linear(fleet: Fleet, s: _Strategy) -> Estimate | None:
+def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     """Failure rate times the mean cost of a failure, as the published calculators have it."""
-    paused, redone = cost(s.interval, s.pause, fleet.mtbf / (1 - s.moved) if s.moved < 1 else math.inf)
+    paused, redone = lost_fractions(
+        s.interval, s.pause, fleet.mtbf / (1 - s.moved) if s.moved < 1 else math.inf
+    )
     saves = s.interval < fleet.work
     rollbacks = (1 - s.moved) / fleet.mtbf
     load, empty = fleet.spare_refill / fleet.mtbf, 1.0
@@ -150,7 +154,7 @@ def _linear(fleet: Fleet, s: _Strategy) -> Estimate | None:
     return None if useful < 1 / _SLOWEST else _estimate(fleet, shares, 0, fleet.work / useful / fleet.mtbf)
 
 
-def _simulate(fleet: Fleet, s: _Strategy) -> Estimate | None:
+def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     """Run the job from start to end, often enough to see about `_SAMPLE` failures."""
     random = Random(fleet.seed)  # noqa: S311
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
@@ -209,11 +213,11 @@ def _run(
     return math.inf, failures
 
 
-def _estimate(fleet: Fleet, shares: dict[str, float], margin: float, failures: float) -> Estimate:
+def _estimate(fleet: Fleet, shares: dict[str, float], margin: float, failures: float) -> LossEstimate:
     """Turn shares of the job's time into shares of all that is paid for, spares included."""
     working = fleet.gpus / fleet.paid_gpus
     parts = {name: share * working for name, share in shares.items()} | {"spares": 1 - working}
     loss = sum(parts.values())
     hours = loss * fleet.paid_gpus * _HOURS_A_MONTH
     wall = fleet.work / (1 - sum(shares.values()))
-    return Estimate(loss, margin * working, parts, wall, failures, hours, hours * fleet.gpu_hour_price)
+    return LossEstimate(loss, margin * working, parts, wall, failures, hours, hours * fleet.gpu_hour_price)

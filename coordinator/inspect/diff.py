@@ -8,14 +8,14 @@ from typing import Any, Generic, TypeVar
 
 from cw_snapshot.coordinator.inspect.view import FileView, ProcessView, TreeView
 from cw_snapshot.coordinator.redaction import Redactor
-from cw_snapshot.snapshot.memory.image_layout import ImagedMapping
+from cw_snapshot.snapshot.memory.image_layout import DumpedMapping
 from cw_snapshot.storage.read.page_diff import (
     ChunkDiff,
     PageDiff,
-    Spans,
+    PageSpans,
     compare_chunks,
     compare_pages,
-    merged,
+    merge_spans,
 )
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ Pair = tuple[T | None, T | None]
 
 
 @dataclass(frozen=True, slots=True)
-class Change(Generic[T]):
+class ListDiff(Generic[T]):
     """Items found only in the first or only in the second. A changed item is in both lists."""
 
     went: tuple[T, ...]
@@ -38,8 +38,8 @@ class ProcessDiff:
     pid: Pair[int]
     command: tuple[str, ...]
     pages: PageDiff
-    mappings: Change[ImagedMapping]
-    environment: Change[str]
+    mappings: ListDiff[DumpedMapping]
+    environment: ListDiff[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class TreeDiff:
 
     node: Pair[str]
     processes: tuple[ProcessDiff, ...]
-    files: Change[FileView]
+    files: ListDiff[FileView]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +64,15 @@ class SnapshotDiff:
         return asdict(self)
 
 
-def changed(first: Sequence[H], second: Sequence[H]) -> Change[H]:
+def diff_lists(first: Sequence[H], second: Sequence[H]) -> ListDiff[H]:
     """The items that two lists do not share, in their original order."""
     before, after = set(first), set(second)
-    return Change(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
+    return ListDiff(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
 
 
-def pairs(first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], Hashable]]) -> list[Pair[T]]:
+def pair_up(
+    first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], Hashable]]
+) -> list[Pair[T]]:
     """Pair items in order by the first key, then the rest by the second key, and so on. Leftovers stay
     unpaired."""
     partner: dict[int, int] = {}
@@ -89,7 +91,9 @@ def pairs(first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], 
     return together + [(None, second[at]) for at in free]
 
 
-def compare(first: Sequence[TreeView], second: Sequence[TreeView], redactor: Redactor | None) -> SnapshotDiff:
+def compare_snapshots(
+    first: Sequence[TreeView], second: Sequence[TreeView], redactor: Redactor | None
+) -> SnapshotDiff:
     """Compare two snapshots.
 
     Trees are matched by node name, then in order, because a job may have moved. Processes are matched by pid
@@ -99,7 +103,7 @@ def compare(first: Sequence[TreeView], second: Sequence[TreeView], redactor: Red
     """
     trees = tuple(
         _compare_trees(before, after, redactor)
-        for before, after in pairs(first, second, [lambda tree: tree.node, lambda _: ""])
+        for before, after in pair_up(first, second, [lambda tree: tree.node, lambda _: ""])
     )
     total = PageDiff()
     for tree in trees:
@@ -108,12 +112,12 @@ def compare(first: Sequence[TreeView], second: Sequence[TreeView], redactor: Red
     return SnapshotDiff(trees, total, compare_chunks(_streams(first), _streams(second)))
 
 
-def _streams(trees: Iterable[TreeView]) -> list[Spans]:
+def _streams(trees: Iterable[TreeView]) -> list[PageSpans]:
     return [stream for tree in trees for stream in tree.streams]
 
 
 def _compare_trees(before: TreeView | None, after: TreeView | None, redactor: Redactor | None) -> TreeDiff:
-    together = pairs(
+    together = pair_up(
         before.processes if before else (),
         after.processes if after else (),
         [lambda process: (process.pid, process.command), lambda process: process.command],
@@ -121,11 +125,11 @@ def _compare_trees(before: TreeView | None, after: TreeView | None, redactor: Re
     return TreeDiff(
         node=(before.node if before else None, after.node if after else None),
         processes=tuple(_compare_processes(one, other, redactor) for one, other in together),
-        files=changed(before.files if before else (), after.files if after else ()),
+        files=diff_lists(before.files if before else (), after.files if after else ()),
     )
 
 
-_NOTHING = ProcessView(0, (), (), (), merged([]))
+_NOTHING = ProcessView(0, (), (), (), merge_spans([]))
 
 
 def _compare_processes(
@@ -134,16 +138,16 @@ def _compare_processes(
     one, other = before or _NOTHING, after or _NOTHING
     command = one.command or other.command
     # Compare before redacting, so that a changed secret is reported as changed.
-    variables = changed(one.environment, other.environment)
+    variables = diff_lists(one.environment, other.environment)
     if redactor is not None:
         redactor.environment({*one.environment, *other.environment})  # to know their secrets elsewhere
         hidden = [redactor.arguments(command), *map(redactor.environment, (variables.went, variables.came))]
-        command, went, came = map(tuple, redactor.everywhere(hidden))
-        variables = Change(went, came)
+        command, went, came = map(tuple, redactor.hide_known_secrets(hidden))
+        variables = ListDiff(went, came)
     return ProcessDiff(
         pid=(before.pid if before else None, after.pid if after else None),
         command=command,
         pages=compare_pages(one.pages, other.pages),
-        mappings=changed(one.mappings, other.mappings),
+        mappings=diff_lists(one.mappings, other.mappings),
         environment=variables,
     )

@@ -12,9 +12,9 @@ import numpy as np
 
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.export.folder import PlainRestore
+from cw_snapshot.snapshot.export.folder import CriuExport
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ZERO, Extents
@@ -83,7 +83,7 @@ def export_snapshot(
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
     check_targets(commit)  # its script would restore it on the host
-    names = member_names([node.node for node in commit.nodes])
+    names = participant_names([node.node for node in commit.nodes])
     if unknown := sorted(set(nodes) - set(names)):
         raise NodeNotInSnapshotError(snapshot=commit.snapshot, node=unknown[0], evidence=names)
     wanted = {
@@ -104,8 +104,8 @@ def export_snapshot(
         shutil.rmtree(partial, ignore_errors=True)  # left by a killed export
         partial.mkdir(mode=0o700)
         try:
-            with _own_folder(partial) as own:
-                plain = PlainRestore(own, reader.metadata)
+            with _open_new_folder(partial) as own:
+                plain = CriuExport(own, reader.metadata)
                 _export_tree(reader, plain, threads, progress)
                 plain.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
             partial.rename(folders[name])
@@ -116,7 +116,7 @@ def export_snapshot(
 
 
 @contextmanager
-def _own_folder(path: Path) -> Iterator[Path]:
+def _open_new_folder(path: Path) -> Iterator[Path]:
     """A path to the folder that we have just made, which nobody can redirect."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
@@ -140,13 +140,13 @@ def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
 
 
 def _export_tree(
-    reader: TreeReader, plain: PlainRestore, threads: int, progress: Callable[[int, int], None]
+    reader: TreeReader, plain: CriuExport, threads: int, progress: Callable[[int, int], None]
 ) -> None:
     """Export one tree. criu's images come first because they say where the memory belongs."""
     sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
     with ExitStack() as stack:
         files = {name: stack.enter_context(closing(s)) for name, s in plain.file_sinks(sizes).items()}
-        reader.pour(files, threads=threads)
+        reader.restore_pages(files, threads=threads)
     with ExitStack() as stack:
         sinks = {}
         for name, stream in reader.streams.items():
@@ -154,7 +154,7 @@ def _export_tree(
                 data, zeros = (_runs(stream.extents, zero=zero) for zero in (False, True))
                 sink = plain.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
                 sinks[name] = stack.enter_context(closing(sink))
-        reader.pour(sinks, threads=threads, progress=progress)
+        reader.restore_pages(sinks, threads=threads, progress=progress)
 
 
 def _runs(extents: Extents, *, zero: bool) -> list[Run]:

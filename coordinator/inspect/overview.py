@@ -12,14 +12,21 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.inspect import remote_status
-from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict, by_urgency, judge
+from cw_snapshot.coordinator.inspect.risk import (
+    JobOverview,
+    Risk,
+    RiskLevel,
+    TimelineEvent,
+    assess_risk,
+    by_urgency,
+)
 from cw_snapshot.coordinator.open_repository import repository_name
-from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_story
-from cw_snapshot.coordinator.policy.runner import runner_works
+from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
+from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs.local import BadIdentityError, JobRecord
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.coordinator.settings import Settings
@@ -28,7 +35,7 @@ from cw_snapshot.errors import CwError
 
 
 @dataclass(frozen=True, slots=True)
-class Overview:
+class StatusOverview:
     """All jobs at one moment."""
 
     host: str
@@ -37,30 +44,30 @@ class Overview:
     """Seconds since 1970."""
     runner: bool
     """Whether a policy runner is active."""
-    jobs: list[Verdict]
+    jobs: list[Risk]
     """Most urgent first."""
     unread: list[str]
     """What could not be read, and why."""
     prune_failure: str = ""
 
 
-def overview(settings: Settings, limit: timedelta) -> Overview:
+def read_overview(settings: Settings, limit: timedelta) -> StatusOverview:
     """Read the state directory, the nodes and the repository. Forks: the caller must have no threads.
 
     :param limit: how long to wait for the nodes, and then for the repository.
     """
-    return _Reading(settings, limit).read()
+    return _OverviewReader(settings, limit).read()
 
 
 def _seconds(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
-class _Reading:
+class _OverviewReader:
     def __init__(self, settings: Settings, limit: timedelta) -> None:
         self._settings, self._limit = settings, limit
         self._store = JobRecords(settings.state_dir)
-        self._jobs: dict[str, JobFacts] = {}
+        self._jobs: dict[str, JobOverview] = {}
         self._on_nodes: list[ClusterJob] = []
         self._owners: dict[str, str] = {}
         self._begun: dict[str, float] = {}
@@ -68,39 +75,39 @@ class _Reading:
         self._unread: list[str] = []
         self._redactor = Redactor()
 
-    def read(self) -> Overview:
+    def read(self) -> StatusOverview:
         state_dir, pruning = self._settings.state_dir, ""
-        for folder in records.by_age(state_dir):
-            if not records.is_part(folder.name):
-                with self._reading(f"operation {folder.name}"):
+        for folder in records.operations_by_age(state_dir):
+            if not records.is_node_part(folder.name):
+                with self._noting_errors(f"operation {folder.name}"):
                     self._operation(folder)
         for name in sorted(filter(self._knows, self._names())):
-            with self._reading(f"job {name}"):
+            with self._noting_errors(f"job {name}"):
                 self._record(self._job(name))
-            with self._reading(f"policy history of {name}"):
-                story = self._job(name).story = read_story(state_dir, name)
+            with self._noting_errors(f"policy history of {name}"):
+                story = self._job(name).story = read_stats(state_dir, name)
                 self._begun.setdefault(story.newest, float(story.newest_at))
-        with self._reading("history of prunes"):
-            pruning = read_story(state_dir, REPOSITORY).message
+        with self._noting_errors("history of prunes"):
+            pruning = read_stats(state_dir, REPOSITORY).message
         self._ask_nodes()
         self._ask_repository()
-        now, runner, verdicts = time.time(), runner_works(state_dir), []
+        now, runner, verdicts = time.time(), runner_is_active(state_dir), []
         for job in self._jobs.values():
-            verdict = Verdict(job, Level.RISK, ["its records are damaged"])
-            with self._reading(f"job {job.id}"):
-                verdict = judge(job, now, runner=runner)
+            verdict = Risk(job, RiskLevel.RISK, ["its records are damaged"])
+            with self._noting_errors(f"job {job.id}"):
+                verdict = assess_risk(job, now, runner=runner)
             verdicts.append(verdict)
         verdicts.sort(key=by_urgency)
-        where, pruning, *unread = self._hide(repository_name(self._settings) or "", pruning, *self._unread)
-        return Overview(records.host(), where, now, runner, verdicts, [*dict.fromkeys(unread)], pruning)
+        where, pruning, *unread = self._redact(repository_name(self._settings) or "", pruning, *self._unread)
+        return StatusOverview(records.host(), where, now, runner, verdicts, [*dict.fromkeys(unread)], pruning)
 
     @contextmanager
-    def _reading(self, what: str) -> Iterator[None]:
+    def _noting_errors(self, what: str) -> Iterator[None]:
         """Note a failure and continue after the block. A damaged record may have any shape."""
         try:
             yield
         except Exception as error:
-            self._unread.append(f"{what}: {remote_status.describe(error)}")
+            self._unread.append(f"{what}: {remote_status.describe_error(error)}")
 
     def _names(self) -> set[str]:
         """The jobs that run, ended last, or have a kept operation."""
@@ -111,23 +118,23 @@ class _Reading:
     def _knows(self, name: str) -> bool:
         try:
             return self._store.knows(name) or self._store.cluster.find(name) is not None
-        except BadIdentityError:
+        except InvalidNameError:
             return False
         except StateDamagedError:
             return True
         except (CwError, OSError) as error:
-            self._unread.append(f"job {name}: {remote_status.describe(error)}")
+            self._unread.append(f"job {name}: {remote_status.describe_error(error)}")
             return False
 
-    def _job(self, name: str) -> JobFacts:
-        return self._jobs.setdefault(name, JobFacts(name))
+    def _job(self, name: str) -> JobOverview:
+        return self._jobs.setdefault(name, JobOverview(name))
 
-    def _record(self, job: JobFacts) -> None:
+    def _record(self, job: JobOverview) -> None:
         job.state = "unknown"
         record: ClusterJob | JobRecord | None = self._store.on_nodes(job.id)
         if isinstance(record, ClusterJob):
             job.nodes = [*dict.fromkeys(map(str, record.nodes))]
-            move = self._store.cluster.open_move(job.id)
+            move = self._store.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"
             elif move is None or move.verdict:
@@ -146,13 +153,15 @@ class _Reading:
         job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)
         job.command = shlex.join(self._redactor.arguments(record.command))
         job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
-        job.findings = start_findings.read(record.start_findings)
+        job.findings = start_findings.from_record(record.start_findings)
 
     def _operation(self, folder: Path) -> None:
         record = read_json(folder / records.RECORD)
         if record is None:  # it is just starting, or was just deleted
             return
-        event = Event(folder.name, str(record["kind"]), _seconds(record["begun"]), records.standing(record))
+        event = TimelineEvent(
+            folder.name, str(record["kind"]), _seconds(record["begun"]), records.status_of(record)
+        )
         result = record.get("result") or {}
         if result.get("pause_seconds"):
             event.pause = float(result["pause_seconds"])
@@ -179,8 +188,8 @@ class _Reading:
     def _ask_nodes(self) -> None:
         if not self._on_nodes:
             return
-        found, why = remote_status.within(
-            self._limit, lambda: remote_status.states(self._settings, self._on_nodes)
+        found, why = remote_status.collect_with_timeout(
+            self._limit, lambda: remote_status.job_states(self._settings, self._on_nodes)
         )
         for name, state, errors in found:
             self._jobs[name].state = state
@@ -190,8 +199,8 @@ class _Reading:
 
     def _ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run}
-        found, why = remote_status.within(
-            self._limit, lambda: remote_status.snapshots(self._settings, running, self._owners)
+        found, why = remote_status.collect_with_timeout(
+            self._limit, lambda: remote_status.recent_snapshots(self._settings, running, self._owners)
         )
         if why:
             self._unread.insert(0, f"repository: {why}")
@@ -204,7 +213,7 @@ class _Reading:
             for snapshot in snapshots:
                 snapshot.at = self._begun.get(snapshot.id, snapshot.at)
 
-    def _hide(self, *others: str) -> list[str]:
+    def _redact(self, *others: str) -> list[str]:
         """Redact the free text of all jobs in place, and return `others` redacted. A secret found in one
         text, or in our environment, is hidden in all."""
         redactor, jobs = self._redactor, self._jobs.values()
@@ -214,7 +223,7 @@ class _Reading:
             texts.update((job.command, job.labels), job.story.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(finding.evidence for finding in job.findings)
-        hidden = redactor.everywhere([redactor.text(text) for text in texts])
+        hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
         clean = dict(zip(texts, hidden, strict=True))
         for job in jobs:
             job.command, job.labels = clean[job.command], clean[job.labels]

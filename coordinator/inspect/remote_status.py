@@ -11,13 +11,13 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
-from cw_snapshot.coordinator.inspect.risk import Event
+from cw_snapshot.coordinator.inspect.risk import TimelineEvent
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
-from cw_snapshot.storage.catalog.order import in_order, stand_in
+from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
 from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
@@ -31,7 +31,7 @@ _JOBS_AT_ONCE = 16
 T = TypeVar("T")
 
 
-def within(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
+def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
     """The items that come in time, and why the rest did not (empty if all did).
 
     Forks, because a thread that hangs on a store or a mount can't be ended. The caller must have no threads.
@@ -47,7 +47,7 @@ def within(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T],
                 theirs.send([item])
             theirs.send("")
         except Exception as error:
-            theirs.send(describe(error))
+            theirs.send(describe_error(error))
 
     child, found = context.Process(target=send), list[T]()
     deadline = time.monotonic() + limit.total_seconds()
@@ -68,14 +68,14 @@ def within(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T],
         ours.close()
 
 
-def describe(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """An error as text; ours include their fix."""
     return str(error) if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
 
 
-def snapshots(
+def recent_snapshots(
     settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
-) -> Iterator[tuple[str, list[Event], list[str]]]:
+) -> Iterator[tuple[str, list[TimelineEvent], list[str]]]:
     """Each job's id, its recent snapshots in order, and what is wrong with unreadable ones.
 
     :param running: the jobs to read first, each with the snapshot it was restored from.
@@ -88,7 +88,7 @@ def snapshots(
     bad = bad_snapshots(repository)
     depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
-    def read(job: str, depth: int = depth) -> tuple[str, list[Event], list[str]]:
+    def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:
         wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
         wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
         commits, damaged = [], {}
@@ -104,7 +104,9 @@ def snapshots(
             return read(job, len(refs[job]))
         events = [
             _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
-            for c in in_order([*own, *(stand_in(ref, commits) for ref in damaged)], datetime.now(UTC))
+            for c in in_order(
+                [*own, *(placeholder_commit(ref, commits) for ref in damaged)], datetime.now(UTC)
+            )
         ]
         return job, events, list(damaged.values())
 
@@ -112,20 +114,22 @@ def snapshots(
         yield from pool.map(read, refs)
 
 
-def _event(commit: Commit, outcome: str) -> Event:
+def _event(commit: Commit, outcome: str) -> TimelineEvent:
     taken = commit.summary.get("take") or {}
     pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
-    event = Event(commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or "")
+    event = TimelineEvent(
+        commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""
+    )
     event.incarnation, event.pause = commit.incarnation, None if pause is None else float(pause)
     if pages:
         event.seen, event.stored = int(pages.get("seen_bytes", 0)), int(pages.get("stored_bytes", 0))
     return event
 
 
-def states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
+def job_states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
     """Each job's id, its state, and the errors of its nodes. Unlike `ps`, this settles no move."""
     from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
-    from cw_snapshot.coordinator.cluster.jobs import trees_of
+    from cw_snapshot.coordinator.cluster.jobs import tree_states
     from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
 
     if settings.cluster is None:
@@ -134,11 +138,11 @@ def states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str
 
     def ask(job: ClusterJob) -> tuple[str, str, list[str]]:
         try:
-            answers = list(trees_of(job, cluster).values())
+            answers = list(tree_states(job, cluster).values())
         except CwError as error:
             answers = [error]
         except Exception as error:  # a damaged record may have any shape
-            return job.id, "unknown", [f"job {job.id}: {describe(error)}"]
+            return job.id, "unknown", [f"job {job.id}: {describe_error(error)}"]
         if errors := [answer.message for answer in answers if isinstance(answer, CwError)]:
             return job.id, "unknown", errors
         trees = [answer for answer in answers if not isinstance(answer, CwError)]

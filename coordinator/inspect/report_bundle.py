@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.records.operation_records import (
     operation_of_snapshot,
     read_progress,
     read_record,
-    standing,
+    status_of,
 )
 from cw_snapshot.coordinator.records.operations.recording import open_log
 from cw_snapshot.coordinator.redaction import HIDDEN, Redactor
@@ -41,7 +41,7 @@ from cw_snapshot.snapshot.preflight.machine import machine_facts
 from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 from cw_snapshot.snapshot.work_folder import work_folder_of
 
-LOG_MOST = 8 << 20
+MAX_LOG_BYTES = 8 << 20
 """Size limit of one log, in bytes. A longer log keeps its head and tail."""
 
 
@@ -56,7 +56,7 @@ class ReportExistsError(CwError):
 
 
 @dataclass(slots=True)
-class Bundle:
+class ReportBundle:
     """A report's members, ready to be written."""
 
     operation: str
@@ -86,7 +86,7 @@ class Bundle:
         return out.getvalue()
 
 
-def head_and_tail(path: Path, most: int = LOG_MOST) -> str:
+def head_and_tail(path: Path, most: int = MAX_LOG_BYTES) -> str:
     """Read a log. If it exceeds `most` bytes, keep half that many from each end. Keep whole lines only: a
     cut line could hold an unrecognisable part of a secret."""
     with open_log(path) as log:
@@ -102,12 +102,12 @@ def head_and_tail(path: Path, most: int = LOG_MOST) -> str:
     return head.decode(errors="replace") + middle + tail.decode(errors="replace")
 
 
-def make_report(folder: Path, settings: Settings, *, log_most: int = LOG_MOST) -> Bundle:
+def make_report(folder: Path, settings: Settings, *, log_most: int = MAX_LOG_BYTES) -> ReportBundle:
     """Collect everything about the operation whose record is in `folder`."""
-    return _Report(folder, settings, log_most).make()
+    return _ReportBuilder(folder, settings, log_most).make()
 
 
-class _Report:
+class _ReportBuilder:
     """A report under construction."""
 
     def __init__(self, folder: Path, settings: Settings, log_most: int) -> None:
@@ -117,14 +117,14 @@ class _Report:
         self._record = read_record(folder)
         self._redactor = Redactor()
         self._members: dict[str, Any] = {}
-        self._bundle = Bundle(
+        self._bundle = ReportBundle(
             folder.name,
             str(self._record.get("kind", "unknown")),
             str(self._record.get("job", "unknown")),
-            standing(self._record),
+            status_of(self._record),
         )
 
-    def make(self) -> Bundle:
+    def make(self) -> ReportBundle:
         bundle, redactor = self._bundle, self._redactor
         redactor.learn(os.environ)
         # Start with the members that reveal which values are secret.
@@ -143,9 +143,9 @@ class _Report:
         if bundle.standing in ("running", "died"):
             self._logs(work_folder_of(bundle.operation) / "images", "work")
             self._add("work/guard", lambda: self._log(work_folder_of(bundle.operation) / "guard"))
-        found = {name: redactor.everywhere(value) for name, value in self._members.items()}
-        bundle.missing = redactor.everywhere(bundle.missing)
-        bundle.job = redactor.everywhere(bundle.job)
+        found = {name: redactor.hide_known_secrets(value) for name, value in self._members.items()}
+        bundle.missing = redactor.hide_known_secrets(bundle.missing)
+        bundle.job = redactor.hide_known_secrets(bundle.job)
         bundle.redacted = {kind: count for kind, count in redactor.counts.items() if count}
         bundle.members = {"README.txt": readme(bundle, self._record, found)}
         bundle.members |= {
@@ -208,11 +208,11 @@ class _Report:
         return operation_of_snapshot(self._settings.state_dir, self._snapshot())
 
 
-def _process(member: trees.Member) -> dict[str, Any]:
+def _process(member: trees.TreeProcess) -> dict[str, Any]:
     if member.zombie:
         return {"pid": member.ns_pid, "zombie": True}
     stat = procfs.read_stat(member.pid)
-    return {**describe.process(member), "parent": stat.ppid, "state": stat.state}
+    return {**describe.process_metadata(member), "parent": stat.ppid, "state": stat.state}
 
 
 def _variables() -> dict[str, str]:
@@ -246,7 +246,7 @@ _CONTENTS = {
 }
 
 
-def readme(bundle: Bundle, record: dict[str, Any], members: dict[str, Any]) -> str:
+def readme(bundle: ReportBundle, record: dict[str, Any], members: dict[str, Any]) -> str:
     """List the contents and what was hidden, for review before sending."""
     lines = [
         f"Report about {bundle.operation}: {bundle.kind} of job {bundle.job}, {bundle.standing}.",
@@ -269,7 +269,7 @@ def readme(bundle: Bundle, record: dict[str, Any], members: dict[str, Any]) -> s
     return "\n".join(lines) + "\n"
 
 
-def write_report(bundle: Bundle, target: Path, *, force: bool) -> int:
+def write_report(bundle: ReportBundle, target: Path, *, force: bool) -> int:
     """Write the bundle so that only its owner can read it; returns its size in bytes.
 
     :raises ReportExistsError: the file exists and `force` is not given.

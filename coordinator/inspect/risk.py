@@ -8,17 +8,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from cw_snapshot.coordinator.policy.jobs.state import Story
+from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
 
 _SLACK = 60.0
 """Seconds by which a take may be late, or a clock ahead."""
-_NEWS = 7 * 86400.0
+_ATTENTION_SECONDS = 7 * 86400.0
 """A dead job needs attention for this long after its last sign of life."""
 
 
-class Level(IntEnum):
+class RiskLevel(IntEnum):
     """Most urgent first."""
 
     RISK = 0
@@ -28,7 +28,7 @@ class Level(IntEnum):
 
 
 @dataclass(slots=True)
-class Event:
+class TimelineEvent:
     """A snapshot or an operation."""
 
     id: str
@@ -57,7 +57,7 @@ class Event:
 
 
 @dataclass(slots=True)
-class JobFacts:
+class JobOverview:
     """What the state directory, the nodes and the repository say about a job."""
 
     id: str
@@ -72,10 +72,10 @@ class JobFacts:
     findings: list[Finding] = field(default_factory=list)
     """Of its start."""
     last_seen: float = 0.0
-    story: Story = field(default_factory=Story)
-    snapshots: list[Event] | None = None
+    story: JobStats = field(default_factory=JobStats)
+    snapshots: list[TimelineEvent] | None = None
     """In the order of their takes; None if the repository could not be read."""
-    operations: list[Event] = field(default_factory=list)
+    operations: list[TimelineEvent] = field(default_factory=list)
     """Oldest first."""
 
     @property
@@ -83,17 +83,17 @@ class JobFacts:
         return self.state in ("running", "moving", "unknown")
 
     @property
-    def newest(self) -> Event | None:
+    def newest(self) -> TimelineEvent | None:
         """The newest good snapshot."""
         return next((s for s in reversed(self.snapshots or []) if not s.failed), None)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Risk:
     """How a job stands."""
 
-    job: JobFacts
-    level: Level
+    job: JobOverview
+    level: RiskLevel
     reasons: list[str]
     loss: float | None = None
     """Seconds of work that a failure now would undo; None if unknown, or if the job does not run."""
@@ -103,13 +103,13 @@ class Verdict:
         return (self.loss or 0.0) * max(1, len(self.job.nodes))
 
 
-def judge(job: JobFacts, now: float, *, runner: bool) -> Verdict:
+def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     """Rate a job. Nothing unknown counts as safe.
 
     :param runner: whether a policy runner is active.
     """
     if not job.may_run:
-        return _of_dead(job, now)
+        return _risk_of_ended_job(job, now)
     risks, doubts, loss = list[str](), list[str](), None
     saved = _saved_at(job)
     if job.state == "unknown":
@@ -120,7 +120,7 @@ def judge(job: JobFacts, now: float, *, runner: bool) -> Verdict:
         risks.append("its snapshots could not be read")
     elif job.started is not None:
         loss = max(0.0, now - (saved or job.started))
-        due = _due(job.story, job.started, saved)
+        due = _next_snapshot_deadline(job.story, job.started, saved)
         if saved is None and job.restored_from:
             risks.append("the snapshot it was restored from is gone or bad")
             loss = None
@@ -144,10 +144,12 @@ def judge(job: JobFacts, now: float, *, runner: bool) -> Verdict:
         doubts.append("no schedule")
     elif not runner:
         risks.append("the policy runner is not running")
-    return Verdict(job, Level.RISK if risks else Level.WATCH if doubts else Level.SAFE, risks + doubts, loss)
+    return Risk(
+        job, RiskLevel.RISK if risks else RiskLevel.WATCH if doubts else RiskLevel.SAFE, risks + doubts, loss
+    )
 
 
-def _saved_at(job: JobFacts) -> float | None:
+def _saved_at(job: JobOverview) -> float | None:
     """Up to when the present run is saved. Snapshots of an earlier run under the same id don't count."""
     good = [s for s in job.snapshots or [] if not s.failed]
     own = [s for s in good if s.incarnation == job.incarnation and s.at >= (job.started or 0)]
@@ -156,33 +158,36 @@ def _saved_at(job: JobFacts) -> float | None:
     return job.started if any(s.id == job.restored_from for s in good) else None
 
 
-def _due(story: Story, started: float, saved: float | None) -> float | None:
+def _next_snapshot_deadline(story: JobStats, started: float, saved: float | None) -> float | None:
     """When the next scheduled snapshot should be durable at the latest."""
     schedule = story.schedule
     if not schedule:
         return None
     since = saved or started
     if schedule["cron"]:
-        begins = Cron(schedule["cron"], schedule["timezone"]).after(since)
+        begins = Cron(schedule["cron"], schedule["timezone"]).next_after(since)
     else:
         begins = since + schedule["every"]
     begins = max(begins, started + schedule["start_after"])
     return begins + float(schedule["jitter"]) + 2 * max(story.durables, default=0.0) + _SLACK
 
 
-def _of_dead(job: JobFacts, now: float) -> Verdict:
+def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
     newest = job.newest
     if job.state == "partial":
-        return Verdict(job, Level.RISK, ["it runs on only some of its nodes"])
+        return Risk(job, RiskLevel.RISK, ["it runs on only some of its nodes"])
     went_on = newest is not None and newest.incarnation > job.incarnation
-    if not went_on and now - max(job.last_seen, job.started or 0, newest.at if newest else 0) < _NEWS:
+    if (
+        not went_on
+        and now - max(job.last_seen, job.started or 0, newest.at if newest else 0) < _ATTENTION_SECONDS
+    ):
         if job.state == "lost":
-            return Verdict(job, Level.RISK, ["it was killed, or its node restarted"])
+            return Risk(job, RiskLevel.RISK, ["it was killed, or its node restarted"])
         if job.state == "failed":
-            return Verdict(job, Level.WATCH, ["it exited with an error"])
-    return Verdict(job, Level.OVER, [])
+            return Risk(job, RiskLevel.WATCH, ["it exited with an error"])
+    return Risk(job, RiskLevel.OVER, [])
 
 
-def by_urgency(verdict: Verdict) -> tuple[Level, bool, float, str]:
+def by_urgency(verdict: Risk) -> tuple[RiskLevel, bool, float, str]:
     """Sort key: within a level, dead jobs and unknown losses come first, then the largest losses."""
     return verdict.level, verdict.loss is not None, -verdict.node_seconds, verdict.job.id

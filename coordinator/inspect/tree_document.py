@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 
 from cw_snapshot.coordinator.manifests import open_tree
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.manifest import ZERO, ManifestRef, Stream
+from cw_snapshot.storage.format.manifest import ZERO, ManifestRef, ManifestStream
 from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGE = 4096
@@ -19,14 +19,14 @@ _PAGE = 4096
 
 def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | None) -> dict[str, Any]:
     """Every tree of a snapshot, by node name, plus the tree's number if a node had several."""
-    names = member_names([node.node for node in commit.nodes])
+    names = participant_names([node.node for node in commit.nodes])
     return {
         name: tree_document(open_tree(repository, ManifestRef(node.digest, node.size, None)), redactor)
         for name, node in zip(names, commit.nodes, strict=True)
     }
 
 
-def memory_of(stream: Stream | None) -> dict[str, int]:
+def memory_of(stream: ManifestStream | None) -> dict[str, int]:
     """Bytes of data and of zero pages in a process's stream."""
     if stream is None:
         return {"data_bytes": 0, "zero_bytes": 0}
@@ -49,7 +49,7 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
             shown["cmdline"] = redactor.arguments(process.get("cmdline", []))
         processes.append({**shown, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
     if redactor is not None:  # a secret may also stand where nothing names it
-        texts = redactor.everywhere([[shown["environment"], shown["cmdline"]] for shown in processes])
+        texts = redactor.hide_known_secrets([[shown["environment"], shown["cmdline"]] for shown in processes])
         for shown, hidden in zip(processes, texts, strict=True):
             shown["environment"], shown["cmdline"] = hidden
     return {

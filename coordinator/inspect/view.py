@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.coordinator.manifests import open_tree
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory import image_layout as imaged_memory
-from cw_snapshot.snapshot.memory.image_layout import ImagedMapping
+from cw_snapshot.snapshot.memory.image_layout import DumpedMapping
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.read import page_diff
-from cw_snapshot.storage.read.page_diff import Spans
+from cw_snapshot.storage.read.page_diff import PageSpans
 from cw_snapshot.storage.read.reader import TreeReader
 
 
@@ -26,8 +26,8 @@ class ProcessView:
     pid: int
     command: tuple[str, ...]
     environment: tuple[str, ...]
-    mappings: tuple[ImagedMapping, ...]
-    pages: Spans
+    mappings: tuple[DumpedMapping, ...]
+    pages: PageSpans
     """All its private memory, including pages shared with its family."""
 
 
@@ -46,11 +46,11 @@ class TreeView:
     node: str
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
-    streams: tuple[Spans, ...]
+    streams: tuple[PageSpans, ...]
     """Everything stored for the tree."""
 
 
-def view_both(
+def load_views(
     repository: Repository, first: Commit, second: Commit, *, threads: int
 ) -> tuple[list[TreeView], list[TreeView]]:
     """Both snapshots, with chunks that can be compared. Only small images are read."""
@@ -61,7 +61,7 @@ def view_both(
     views = [
         [
             _view(reader, name, next(numbers), threads)
-            for reader, name in zip(own, member_names([node.node for node in commit.nodes]), strict=True)
+            for reader, name in zip(own, participant_names([node.node for node in commit.nodes]), strict=True)
         ]
         for own, commit in zip(readers, commits, strict=True)
     ]
@@ -100,9 +100,9 @@ def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
         (place / Path(file).name).write_bytes(data)
 
 
-def _pages(folder: Path, pid: int, streams: Mapping[str, Spans]) -> Spans:
+def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpans:
     parts = [streams[name] for name in (f"pages/{pid}",) if name in streams]
     if share := imaged_memory.family_share(folder, pid):
         stored = streams[f"{family_images.FOLDER}/{share.pages}"]
-        parts.append(page_diff.within(page_diff.moved(stored, share.places), share.own))
-    return page_diff.merged(parts)
+        parts.append(page_diff.restrict(page_diff.relocate(stored, share.places), share.own))
+    return page_diff.merge_spans(parts)

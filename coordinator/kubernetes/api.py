@@ -51,7 +51,7 @@ class KubernetesApiError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Api:
+class KubernetesApi:
     """One API server. It is never reached through a proxy, and redirects are not followed."""
 
     host: str
@@ -62,7 +62,7 @@ class Api:
     """For connecting, and again for the whole answer."""
 
     @classmethod
-    def of_pod(cls) -> Api:
+    def in_cluster(cls) -> KubernetesApi:
         """:raises NotInPodError: we run outside Kubernetes."""
         try:
             return cls(os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"]))
@@ -74,7 +74,7 @@ class Api:
 
         :raises KubernetesApiError: there is no answer that `parse` understands.
         """
-        with self._answer(path, {**query, "resourceVersion": "0"}, self.limit) as answer:
+        with self._request(path, {**query, "resourceVersion": "0"}, self.limit) as answer:
             return None if answer.status == HTTPStatus.NOT_FOUND else parse(json.loads(answer.read(_LARGEST)))
 
     def wait_for_change(self, path: str, version: str, longest: timedelta, **query: str) -> None:
@@ -84,11 +84,11 @@ class Api:
         """
         seconds = f"{longest.total_seconds():.0f}"
         query |= {"watch": "true", "resourceVersion": version, "timeoutSeconds": seconds}
-        with self._answer(path, query, longest + self.limit) as answer:
+        with self._request(path, query, longest + self.limit) as answer:
             answer.read(1)
 
     @contextmanager
-    def _answer(self, path: str, query: Mapping[str, str], limit: timedelta) -> Iterator[HTTPResponse]:
+    def _request(self, path: str, query: Mapping[str, str], limit: timedelta) -> Iterator[HTTPResponse]:
         try:
             # Python 3.13's default context refuses the authorities of older clusters (VERIFY_X509_STRICT).
             trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

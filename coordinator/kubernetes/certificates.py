@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cw_snapshot.coordinator.protocol.tls import COORDINATOR, CertificateError, Identity
+from cw_snapshot.coordinator.protocol.tls import COORDINATOR, CertificateError, TlsIdentity
 
 
 def issue(authority: Path, authority_key: Path, node: str, folder: Path) -> None:
@@ -27,7 +27,7 @@ def issue(authority: Path, authority_key: Path, node: str, folder: Path) -> None
 
     :raises CertificateError: the authority is unreadable, has expired, or can't sign.
     """
-    Identity(authority, authority, authority_key).check()
+    TlsIdentity(authority, authority, authority_key).check()
     issuer = x509.load_pem_x509_certificates(authority.read_bytes())[0]
     signer = load_pem_private_key(authority_key.read_bytes(), None)
     if not isinstance(signer, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):

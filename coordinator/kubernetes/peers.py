@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from cw_snapshot.coordinator.cluster.agents import SCHEMA
-from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 
 _WATCH = timedelta(minutes=1)
 _REST = timedelta(seconds=2)
@@ -35,10 +35,10 @@ def addresses_of(slices: Any) -> dict[str, str]:
     return {node: address for node, _, address in sorted(found)}
 
 
-class Peers:
+class ClusterFileWriter:
     """Keeps `cluster.json` in a folder that has the files of :mod:`certificates`."""
 
-    def __init__(self, api: Api, namespace: str, service: str, folder: Path) -> None:
+    def __init__(self, api: KubernetesApi, namespace: str, service: str, folder: Path) -> None:
         self._api = api
         self._path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         self._selector = f"kubernetes.io/service-name={service}"

@@ -12,13 +12,13 @@ _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeD
 """Karpenter (since and before 1.0) and the cluster autoscaler set these taints, and no cordon."""
 
 
-def drains_of(node: Any) -> frozenset[str]:
+def drain_taints(node: Any) -> frozenset[str]:
     """The taints of a core/v1 Node that say that an autoscaler is emptying it."""
     return _DRAINS.intersection(taint["key"] for taint in node.get("spec", {}).get("taints") or [])
 
 
 @dataclass(frozen=True, slots=True)
-class Pod:
+class PodInfo:
     """A pod as the API server describes it."""
 
     node: str
@@ -28,10 +28,10 @@ class Pod:
     deleted: bool = False
     """It was evicted, preempted or deleted, and is in its grace period."""
     tolerated: frozenset[str] = frozenset()
-    """Of a cordon's taint and those that :func:`drains_of` knows."""
+    """Of a cordon's taint and those that :func:`drain_taints` knows."""
 
     @classmethod
-    def from_json(cls, pod: Any) -> Pod:
+    def from_json(cls, pod: Any) -> PodInfo:
         """:param pod: a core/v1 Pod."""
         metadata, spec = pod["metadata"], pod["spec"]
         labels = {key: str(value) for key, value in metadata.get("labels", {}).items()}

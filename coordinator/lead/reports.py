@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.node.operations.refusals import refusals_that_stand
+from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.operations.take_report import TreeReport
+    from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
 
 
 def _of_all(facts: Mapping[str, Facts], key: str) -> list[Any]:
@@ -29,7 +29,7 @@ class TakePlan:
     job: str
     nodes: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The single-node `take --plan` document by node, or by tree if a node has several."""
-    local: TreeReport | None = None
+    local: TreeTakeReport | None = None
     """The full account, where the tree is on this machine."""
 
     @property
@@ -46,7 +46,7 @@ class TakePlan:
 
     def refused(self, *, force: bool) -> bool:
         """Whether the take would be refused."""
-        return any(refusals_that_stand(self.findings(member), force=force) for member in self.nodes)
+        return any(remaining_refusals(self.findings(member), force=force) for member in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
         more = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
@@ -77,7 +77,7 @@ class TakeReport:
     retries: list[Facts] = field(default_factory=list)
     """What ended each earlier attempt."""
     notes: list[str] = field(default_factory=list)
-    local: TreeReport | None = None
+    local: TreeTakeReport | None = None
     """The full account, where the tree is on this machine."""
 
     @property

@@ -8,30 +8,35 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.interrupted_migration import Settled, located, settle
-from cw_snapshot.coordinator.cluster.jobs import ask_everybody, job_addresses, trees_of
-from cw_snapshot.coordinator.migration.plan import TREE_FIELDS, MoveReport, MoveRequest, choose_spares
+from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, job_addresses, tree_states
+from cw_snapshot.coordinator.migration.plan import (
+    TREE_FIELDS,
+    MigrationReport,
+    MigrationRequest,
+    choose_spares,
+)
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
-from cw_snapshot.coordinator.node.operations.refusals import MoveRefusedError, refusals_that_stand
+from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
-from cw_snapshot.coordinator.operations.executor import Progress
-from cw_snapshot.coordinator.operations.phase_driver import Conductor
-from cw_snapshot.coordinator.operations.placement import member_names
-from cw_snapshot.coordinator.operations.retry import Attempt, retried
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
+from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import Barrier, Outcome, Phase
-from cw_snapshot.coordinator.protocol.migration_outcome import Decider, Verdict
-from cw_snapshot.coordinator.protocol.node_requests import MoveOrder, Role
+from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
+from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMove
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 
-class MoveUnfinishedError(CwError):
+class MigrationUnfinishedError(CwError):
     """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for them.
 
     Fix: bring back the agent there, or the network to it. The node then asks for the verdict by itself;
@@ -42,7 +47,7 @@ class MoveUnfinishedError(CwError):
     exit_code = ExitCode.HARMED
 
 
-class MovedTreeLostError(CwError):
+class MigratedTreeLostError(CwError):
     """Job {job} {state}, but no longer runs on {nodes}.
 
     Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
@@ -52,7 +57,7 @@ class MovedTreeLostError(CwError):
     exit_code = ExitCode.HARMED
 
 
-class MoveUnrecordedError(CwError):
+class MigrationUnrecordedError(CwError):
     """The outcome of the move of job {job} could not be recorded: {why}. The job may be on its new nodes.
 
     Fix: repair that, then run `cw-snapshot migrate {job} --settle`.
@@ -73,34 +78,39 @@ class NoLinkInterfaceError(CwError):
 
 
 def migrate(
-    request: MoveRequest, site: AgentSite, progress: Progress, *, plan_only: bool = False
-) -> MoveReport:
+    request: MigrationRequest, site: ClusterExecutor, progress: ProgressSink, *, plan_only: bool = False
+) -> MigrationReport:
     """Move all trees of the sources at once; with `plan_only`, only report what would happen.
 
     :raises CwError: after exit codes 2 to 4 the job runs where it was. With 10 it waits or is harmed, and
         the message says what to do.
     """
-    return retried(partial(_attempt, request, site, progress, plan_only=plan_only))
+    return with_retries(partial(_attempt, request, site, progress, plan_only=plan_only))
 
 
 def _attempt(
-    request: MoveRequest, site: AgentSite, progress: Progress, attempt: Attempt, *, plan_only: bool
-) -> MoveReport:
+    request: MigrationRequest,
+    site: ClusterExecutor,
+    progress: ProgressSink,
+    attempt: Attempt,
+    *,
+    plan_only: bool,
+) -> MigrationReport:
     options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
-    report = MoveReport(request.job, retries=attempt.earlier)
+    report = MigrationReport(request.job, retries=attempt.earlier)
     with site.session("migrate", request.job, None if plan_only else {"options": options}, progress):
         job = site.job(request.job)
-        if earlier := site.store.cluster.open_move(job.id):
+        if earlier := site.store.cluster.open_migration(job.id):
             if not plan_only:
                 settle(site.store.cluster, earlier, site.cluster)
-            job = located(site.store.cluster, job, site.cluster)
+            job = current_record(site.store.cluster, job, site.cluster)
         request.check(job)
         destinations = request.destinations or choose_spares(
-            job.id, len(request.sources), ask_everybody(job.id, site.cluster, ())
+            job.id, len(request.sources), describe_nodes(job.id, site.cluster, ())
         )
         moves = dict(zip(request.sources, destinations, strict=True))
         try:
-            _Move(request, job, moves, site, report, plan_only=plan_only).lead(attempt)
+            _Migration(request, job, moves, site, report, plan_only=plan_only).run(attempt)
             report.notes += attempt.notes
         finally:
             if site.op:
@@ -108,18 +118,18 @@ def _attempt(
     return report
 
 
-def refuse_if_waiting(job: ClusterJob, settled: Settled) -> list[str]:
+def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
     """Notes on nodes that may still hold a copy which will never run.
 
     :param job: after the verdict.
     :raises MoveUnfinishedError: a node that the job needs may not know the verdict.
     :raises MovedTreeLostError: such a node is dead.
     """
-    state = "has moved" if settled.verdict is Verdict.WENT else "stays where it was"
+    state = "has moved" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
     if lost := [node for node in settled.dead if node in job.nodes]:
-        raise MovedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
+        raise MigratedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
     if needed := [node for node in settled.waiting if node in job.nodes]:
-        raise MoveUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
+        raise MigrationUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
     return [f"{node} may still hold a paused copy; it removes it once it is back" for node in settled.waiting]
 
 
@@ -130,16 +140,16 @@ def _link_host(node: str, facts: wire.NodeFacts, interface: str | None) -> str:
     return job_addresses(node, facts, interface)[1][0]
 
 
-class _Move:
+class _Migration:
     """Casts the roles, and passes on what one member must know of another."""
 
     def __init__(
         self,
-        request: MoveRequest,
+        request: MigrationRequest,
         job: ClusterJob,
         moves: Mapping[str, str],
-        site: AgentSite,
-        report: MoveReport,
+        site: ClusterExecutor,
+        report: MigrationReport,
         *,
         plan_only: bool,
     ) -> None:
@@ -148,112 +158,127 @@ class _Move:
         self._jobs = site.store.cluster
         self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
         self._nodes = [*job.nodes, *self._to.values()]
-        self._before = member_names(job.nodes)
+        self._before = participant_names(job.nodes)
         """The member that has each tree before the move."""
-        self._after = member_names([moves.get(node, node) for node in job.nodes])
+        self._after = participant_names([moves.get(node, node) for node in job.nodes])
         self._decider = self._to[min(self._to)]
-        self._open: OpenMove | None = None
+        self._open: OpenMigration | None = None
         facts = site.connect(job.id, self._nodes)
         site.fit_pause_limit(job.id, job.nodes, moving=True)
         self._rerouting = Rerouting(job, moves, site.interfaces)
         report.operation = site.op.id if site.op else None
-        members, orders = [*self._before, *(self._after[tree] for tree in self._to)], self._orders(facts)
-        self._links = site.link_members(members, self._nodes, orders)
+        members, orders = (
+            [*self._before, *(self._after[tree] for tree in self._to)],
+            self._node_requests(facts),
+        )
+        self._links = site.open_named_transport(members, self._nodes, orders)
         barrier = Barrier(self._links.epoch, members, orders[0].phases)
-        limits = deadlines.move_phases(site.settings.pause_limit)
-        self._conductor = Conductor(barrier, self._links, limits, site.bytes_done)
+        limits = deadlines.migration_phases(site.settings.pause_limit)
+        self._conductor = PhaseDriver(barrier, self._links, limits, site.bytes_done)
         self._done = self._conductor.result
         self._findings: list[Finding] = []
 
-    def _orders(self, facts: Mapping[str, wire.NodeFacts]) -> list[MoveOrder]:
-        decider = Decider(self._decider, self._site.cluster.address(self._decider), secrets.token_hex(32))
-        order = partial(MoveOrder, self._job.id, decider=decider, plan_only=self._plan_only)
-        orders = [order(tree, Role.STAYING) for tree in range(len(self._job.nodes))]
+    def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
+        decider = DecidingNode(
+            self._decider, self._site.cluster.address(self._decider), secrets.token_hex(32)
+        )
+        order = partial(NodeMigrationRequest, self._job.id, decider=decider, plan_only=self._plan_only)
+        orders = [order(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
         for tree in self._to:
             source = self._job.nodes[tree]
             host = _link_host(source, facts[source], self._request.interface)
-            orders[tree] = order(tree, Role.SOURCE, link_host=host, link_key=secrets.token_bytes(32))
+            orders[tree] = order(tree, MigrationRole.SOURCE, link_host=host, link_key=secrets.token_bytes(32))
             orders.append(
                 replace(
                     orders[tree],
-                    role=Role.DESTINATION,
+                    role=MigrationRole.DESTINATION,
                     decides=tree == min(self._to),
                     trust=self._site.settings.trust,
-                    addresses=self._rerouting.readdressing(tree),
+                    addresses=self._rerouting.address_tables(tree),
                 )
             )
         return orders
 
-    def lead(self, attempt: Attempt) -> None:
+    def run(self, attempt: Attempt) -> None:
         attempt.conducted = self._done
         try:
-            self._conductor.run(self._prepare)
+            self._conductor.run(self._before_phase)
         except Exception as error:
             self._done.raised = error
         ignore_signals()
         try:
             settled = self._conclude()
         except OSError as error:
-            raise MoveUnrecordedError(job=self._job.id, why=error) from error
+            raise MigrationUnrecordedError(job=self._job.id, why=error) from error
         finally:
             # Parked members wait for a verdict, and may outlast us.
-            self._done.silent = self._conductor.settle(deadlines.NETWORK if self._open else deadlines.GIVE_UP)
-            self._collect()
+            self._done.silent = self._conductor.wait_for_participants(
+                deadlines.NETWORK if self._open else deadlines.GIVE_UP
+            )
+            self._update_report()
         if settled is not None:
             self._report.notes += refuse_if_waiting(self._site.job(self._job.id), settled)
-        if settled is not None and settled.verdict is Verdict.WENT:
+        if settled is not None and settled.verdict is MigrationOutcome.WENT:
             self._report.notes += [f"after the verdict: {why}" for why in self._done.barrier.why]
-        elif self._done.barrier.outcome is not Outcome.DONE:
-            raise failures.of_move(self._done) from self._done.raised
+        elif self._done.barrier.outcome is not BarrierOutcome.DONE:
+            raise failures.migration_error(self._done) from self._done.raised
         if self._plan_only:
             self._report.findings += self._too_slow()
         else:
             self._refuse_if_lost()
 
-    def _conclude(self) -> Settled | None:
+    def _conclude(self) -> SettledMigration | None:
         barrier = self._done.barrier
-        if barrier.outcome is Outcome.DONE:
+        if barrier.outcome is BarrierOutcome.DONE:
             if self._open:
-                self._jobs.close_move(self._job.id)
+                self._jobs.close_migration(self._job.id)
                 self._open = None
             self._links.finish(durable=True)
         if self._open is None:
             return None
         went = self._after[min(self._to)] in self._done.facts.get(Phase.WENT, {})
-        known = Verdict.WENT if went else Verdict.ENDED if barrier.outcome is Outcome.ABORTED else None
+        known = (
+            MigrationOutcome.WENT
+            if went
+            else MigrationOutcome.ENDED
+            if barrier.outcome is BarrierOutcome.ABORTED
+            else None
+        )
         return settle(self._jobs, self._open, self._site.cluster, known=known)
 
     def _of_sources(self, phase: Phase) -> dict[int, Facts]:
         return {tree: self._done.facts[phase][self._before[tree]] for tree in self._to}
 
-    def _prepare(self, phase: Phase) -> None:
+    def _before_phase(self, phase: Phase) -> None:
         """Called before each phase is sent."""
-        self._site.before(phase)
+        self._site.before_phase(phase)
         if phase is Phase.AHEAD:
             planned = self._of_sources(Phase.PLAN)
             self._findings = self._rerouting.findings(
                 {t: f["outline"]["sockets"] for t, f in planned.items()}
             )
-            self._collect()
-            if bad := refusals_that_stand(self._report.findings, force=self._request.force):
-                raise MoveRefusedError(bad)
+            self._update_report()
+            if bad := remaining_refusals(self._report.findings, force=self._request.force):
+                raise MigrationRefusedError(bad)
             self._site.stage("measure" if self._plan_only else "ahead")
             if any(facts.get("lease") for facts in planned.values()):
                 self._site.refuse_old_agents(self._nodes, leases.PROTOCOL)
-            self._links.brief({self._after[t]: facts | {"node": self._to[t]} for t, facts in planned.items()})
+            self._links.attach_inputs(
+                {self._after[t]: facts | {"node": self._to[t]} for t, facts in planned.items()}
+            )
         elif phase is Phase.OPEN:
-            self._collect()
-            if bad := refusals_that_stand(self._too_slow(), force=self._request.force):
-                raise MoveRefusedError(bad)
+            self._update_report()
+            if bad := remaining_refusals(self._too_slow(), force=self._request.force):
+                raise MigrationRefusedError(bad)
             self._site.stage("pause")
         elif phase is Phase.REBUILD:
-            ends = connections.reported(self._of_sources(Phase.SKELETON).values())
+            ends = connections.reported_ends(self._of_sources(Phase.SKELETON).values())
             # The plan has seen only the connections of its own moment.
             if (late := self._rerouting.refuse_lost(self._sockets, ends)) and not self._request.force:
                 raise connections.LateOutsideConnectionError(evidence=late)
             routes = partial(self._rerouting.routes, sockets=self._sockets)
             told = [routes(tree) for tree in range(len(self._after))]
-            self._links.brief(
+            self._links.attach_inputs(
                 {
                     member: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
                     for member, own in zip(self._after, told, strict=True)
@@ -263,12 +288,12 @@ class _Move:
             ignore_signals()  # finishing is now quicker than going back
             assert self._report.operation is not None
             after, nodes = asdict(self._rerouting.job_after(self._sockets)), list(dict.fromkeys(self._nodes))
-            move = OpenMove(self._report.operation, self._job.id, self._decider, nodes, after)
-            self._jobs.begin_move(move)
+            move = OpenMigration(self._report.operation, self._job.id, self._decider, nodes, after)
+            self._jobs.save_migration(move)
             self._open = move
         elif phase is Phase.COMPLETE:  # before the sources end, or the job would seem to have died
             assert self._open is not None
-            self._jobs.note_verdict(self._open, Verdict.WENT)
+            self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
 
     @property
     def _sockets(self) -> dict[int, list[Facts]]:
@@ -290,7 +315,7 @@ class _Move:
         fix = "raise --max-pause, or use a faster link with --interface"
         return [Finding("pause-too-long", Severity.REFUSAL, what, evidence, fix)]
 
-    def _collect(self) -> None:
+    def _update_report(self) -> None:
         """Bring the report up to date."""
         done, report = self._done, self._report
         report.phase_seconds = done.durations
@@ -313,7 +338,7 @@ class _Move:
             "tree": tree,
             "from": self._job.nodes[tree],
             "to": self._to[tree],
-            "addresses": dict(self._rerouting.readdressing(tree).own),
+            "addresses": dict(self._rerouting.address_tables(tree).own),
             **{key: facts[key] for key in TREE_FIELDS if key in facts},
         }
 
@@ -321,8 +346,8 @@ class _Move:
         job = self._site.job(self._job.id)
         lost = [
             job.nodes[tree]
-            for tree, facts in trees_of(job, self._site.cluster).items()
+            for tree, facts in tree_states(job, self._site.cluster).items()
             if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
         ]
         if lost:
-            raise MovedTreeLostError(job=job.id, state="has moved", nodes=", ".join(dict.fromkeys(lost)))
+            raise MigratedTreeLostError(job=job.id, state="has moved", nodes=", ".join(dict.fromkeys(lost)))

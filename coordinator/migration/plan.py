@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.service import MOVE_PROTOCOL
+from cw_snapshot.coordinator.protocol.wire.service import MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
@@ -37,7 +37,7 @@ class NoSpareError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class MoveRequest:
+class MigrationRequest:
     """What the user asks for."""
 
     job: str
@@ -74,7 +74,7 @@ def choose_spares(job: str, count: int, answers: Mapping[str, wire.NodeFacts | C
 def _not_spare(answer: wire.NodeFacts | CwError) -> str:
     if isinstance(answer, CwError):
         return "does not answer"
-    if answer.protocol < MOVE_PROTOCOL:
+    if answer.protocol < MIGRATION_PROTOCOL:
         return f"its agent ({answer.version}) is too old"
     if answer.running_jobs:
         return f"runs {', '.join(answer.running_jobs)}"
@@ -82,7 +82,7 @@ def _not_spare(answer: wire.NodeFacts | CwError) -> str:
 
 
 @dataclass(slots=True)
-class MoveReport:
+class MigrationReport:
     """A move, or its plan, as far as it got (docs/reference/json.md)."""
 
     job: str

@@ -11,29 +11,29 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from typing import Any
 
-from cw_snapshot.coordinator.operations.placement import Interfaces, paired
-from cw_snapshot.coordinator.protocol.node_requests import Readdressing
+from cw_snapshot.coordinator.operations.placement import Interfaces, pair_interfaces
+from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel.net.tcp_diag import State
+from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect
 from cw_snapshot.snapshot.tcp import in_transit
-from cw_snapshot.snapshot.tcp.in_transit import Unheld
+from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
 Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
 """Those of each moving tree, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them."""
 
 _ANY = str(ip_address(0))
-_CONNECTING = f"{State.SYN_SENT:d}"
-_RECEIVING = ("established", f"{State.FIN_WAIT1:d}", f"{State.FIN_WAIT2:d}")
+_CONNECTING = f"{TcpState.SYN_SENT:d}"
+_RECEIVING = ("established", f"{TcpState.FIN_WAIT1:d}", f"{TcpState.FIN_WAIT2:d}")
 """States, as in `Sockets`."""
 _Port = tuple[str, str, int]
 """Kind, address and port."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Survey:
+class _RoutingInputs:
     """What all trees' routes are made from."""
 
     sockets: Sockets
@@ -56,25 +56,25 @@ class Rerouting:
     ) -> None:
         self._job, self._moves = job, moves
         self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
-        self._own = {old: paired(interfaces[old], interfaces[new]) for old, new in moves.items()}
+        self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
         # An address that every node has, such as docker0's, does not move.
         self._new = {old: new for own in self._own.values() for old, new in own.items() if old != new}
         taken = {address for node in moves.values() for address in self._addresses[node]}
         self._retired = sorted(taken & set(job.former_addresses))
-        self._former = {a: self._now(to) for a, to in job.former_addresses.items() if a not in taken}
-        self._surveyed: _Survey | None = None
+        self._former = {a: self._new_address(to) for a, to in job.former_addresses.items() if a not in taken}
+        self._surveyed: _RoutingInputs | None = None
 
-    def _now(self, address: str) -> str:
+    def _new_address(self, address: str) -> str:
         return self._new.get(address, address)
 
-    def readdressing(self, tree: int) -> Readdressing:
+    def address_tables(self, tree: int) -> AddressTables:
         """How a moving tree's images change."""
-        return Readdressing(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
+        return AddressTables(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
 
     def findings(self, sockets: Sockets) -> list[Finding]:
         """What the move would break."""
         found = [finding for tree in sockets for finding in self._findings(tree, sockets)]
-        if lost := [a for a in self._retired if self._now(self._job.former_addresses[a]) != a]:
+        if lost := [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]:
             found.append(
                 Finding(
                     "former-node",
@@ -121,7 +121,7 @@ class Rerouting:
             if not (done or state == _CONNECTING or (loopback and (flow.kind, flow.remote_port) in wild)):
                 yield flow
 
-    def refuse_lost(self, sockets: Sockets, ends: Sequence[Unheld]) -> list[str]:
+    def refuse_lost(self, sockets: Sockets, ends: Sequence[InTransitEnd]) -> list[str]:
         """Judge the dumped trees, and the connection ends that their dumps have left out.
 
         :returns: the connections to the outside, which the move would reset.
@@ -135,20 +135,25 @@ class Rerouting:
             in_transit.refuse(
                 in_transit.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows})
             )
-        outside = (flow for flows in self._survey(sockets).outside.values() for flow in flows)
+        outside = (flow for flows in self._inputs(sockets).outside.values() for flow in flows)
         held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
-        return held + in_transit.described(queued)
+        return held + in_transit.evidence_lines(queued)
 
     def routes(self, tree: int, sockets: Sockets) -> dict[str, Any]:
-        """What :class:`cw_snapshot.snapshot.network.routes.Routes` needs for any tree of the job, as JSON."""
-        survey, moving = self._survey(sockets), self._job.nodes[tree] in self._moves
+        """What :class:`cw_snapshot.snapshot.network.routes.TreeRoutes` needs for any tree of the job, as
+        JSON.
+        """
+        survey, moving = self._inputs(sockets), self._job.nodes[tree] in self._moves
         here = self._addresses[survey.after.nodes[tree]]
         own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
         return {
             "moves": self._new,
             "here": here,
             "connections": [] if moving else [list(f) for a in here for f in survey.peers.get(a, ())],
-            "own": [list(f._replace(local=self._now(f.local), remote=self._now(f.remote))) for f in own],
+            "own": [
+                list(f._replace(local=self._new_address(f.local), remote=self._new_address(f.remote)))
+                for f in own
+            ],
             "outside": [[f.local_port, f.remote_port] for f in survey.outside.get(tree, ())],
             "aliases": survey.after.aliases,
             "redirects": survey.after.redirects,
@@ -160,9 +165,9 @@ class Rerouting:
 
     def job_after(self, sockets: Sockets) -> ClusterJob:
         """The job's record once the move has happened."""
-        return self._survey(sockets).after
+        return self._inputs(sockets).after
 
-    def _survey(self, sockets: Sockets) -> _Survey:
+    def _inputs(self, sockets: Sockets) -> _RoutingInputs:
         """Computed once, not for each tree: this is in the pause."""
         if self._surveyed is None or self._surveyed.sockets != sockets:
             peers: dict[str, list[Flow]] = {}
@@ -179,7 +184,7 @@ class Rerouting:
                 aliases=_listed(self._aliases(ports)),
             )
             outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
-            self._surveyed = _Survey(dict(sockets), after, peers, outside)
+            self._surveyed = _RoutingInputs(dict(sockets), after, peers, outside)
         return self._surveyed
 
     def _ports(self, sockets: Sockets) -> Iterator[_Port]:

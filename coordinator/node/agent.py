@@ -24,19 +24,19 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
-from cw_snapshot.coordinator.node.jobs.start import Place, StartRequest, start_tree
+from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.lease_witness import witness_of
-from cw_snapshot.coordinator.node.migration.watchdog import MoveWatch
+from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.node.monitoring import nic_usage
-from cw_snapshot.coordinator.node.spawner import Workers
+from cw_snapshot.coordinator.node.spawner import WorkerLauncher
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
-from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.tls import COORDINATOR
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
@@ -45,23 +45,23 @@ from cw_snapshot.coordinator.records.jobs.local import (
     JobView,
     tree_stores,
 )
-from cw_snapshot.coordinator.records.jobs.standbys import Standbys, pid_of
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_of
 from cw_snapshot.coordinator.records.jobs.termination import stop
-from cw_snapshot.coordinator.records.jobs.user_view import trees_for
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.resource_limits import callers_limits
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.calls import CallLimiter
-from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
+from cw_snapshot.coordinator.shares.running_jobs import check_job_limit
 from cw_snapshot.coordinator.state import NotPermittedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.tuning.inherited import Inherited
+from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
-_OWN = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
+_INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
 """The settings that a worker gets from its agent, wherever that has read them."""
 _S3 = ("cw_snapshot.storage.backends.s3_open",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
@@ -116,34 +116,38 @@ class Agent:
         self._node = node
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
-        self._epochs.shorten()
+        self._epochs.trim()
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
-        environment |= {name: value for name, value in settings.to_environment().items() if _OWN.search(name)}
-        self.workers = Workers([sys.executable, *_WORKER], node, environment)
+        environment |= {
+            name: value
+            for name, value in settings.to_environment().items()
+            if _INHERITED_SETTINGS.search(name)
+        }
+        self.workers = WorkerLauncher([sys.executable, *_WORKER], node, environment)
         self.calls = CallLimiter()
         self._under_way: list[wire.Begin] = []
         """The Begin messages of running operations."""
-        self._standbys = Standbys(settings.state_dir)
+        self._standbys = StandbyRegistry(settings.state_dir)
         self._port: int | None = None
-        self.moves = MoveWatch(settings.state_dir, witness_of(node, settings.state_dir).renew)
+        self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
-    def start_beside(self, address: str) -> None:
+    def start_services(self, address: str) -> None:
         """Start what shares the HOST:PORT of our calls: verdicts and leases by UDP, and the cache."""
         self.moves.start(address)
         self._port = int(address.rpartition(":")[2])
-        self._spare_agents()
+        self._exempt_agent_port()
         if self._settings.cache_size:
             from cw_snapshot.coordinator.node import cache_service
 
             cache_service.start(self._node, self._settings, address)
 
-    def _spare_agents(self) -> None:
+    def _exempt_agent_port(self) -> None:
         """A command on this node must reach the agents of nodes that a job has left, or they could never be
         spares again. They most likely have our port."""
         if self._port:
-            old_addresses.spare(self._port)
+            old_addresses.exempt_port(self._port)
 
-    def admit(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
+    def authenticate(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
         """Who calls, from where, and for whom.
 
         :raises NotCoordinatorError: that caller may not.
@@ -183,7 +187,7 @@ class Agent:
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
         check_folder(request.folder)
         with callers_limits():
-            inherited = Inherited.from_wire(request.inherited).with_room_for_networking()
+            inherited = InheritedSettings.from_wire(request.inherited).with_network_limits()
         wanted = StartRequest(
             job=request.job,
             command=list(request.command),
@@ -195,14 +199,14 @@ class Agent:
             inherited=inherited,
         )
         self.forget_old_addresses()
-        place = Place(request.node_rank, request.nnodes, request.incarnation)
+        place = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
         start_tree(store, wanted, request.environment, place)
-        return _facts(store.find(request.job))
+        return _job_facts(store.find(request.job))
 
     def job(self, request: wire.JobQuery) -> wire.JobFacts:
         try:
-            return _facts(self._store(request.tree).find(request.job))
+            return _job_facts(self._store(request.tree).find(request.job))
         except JobNotFoundError:
             return wire.JobFacts(state=wire.JobFacts.UNKNOWN)
 
@@ -224,13 +228,15 @@ class Agent:
         if found.state == wire.JobFacts.UNKNOWN or other:
             return found
         with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
-            facts = _facts(stop(store, request.job, grace))
+            facts = _job_facts(stop(store, request.job, grace))
         self.forget_old_addresses()
         return facts
 
     def settle(self, request: wire.SettleRequest) -> wire.SettleFacts:
-        verdict = self.moves.settle(request.operation, Verdict(request.verdict) if request.verdict else None)
-        return wire.SettleFacts(verdict=verdict, parked=self.moves.parked(request.operation))
+        verdict = self.moves.settle(
+            request.operation, MigrationOutcome(request.verdict) if request.verdict else None
+        )
+        return wire.SettleFacts(verdict=verdict, parked=self.moves.is_prepared(request.operation))
 
     def answer(self, request: wire.StandbyAnswer) -> wire.Nothing:
         self._standbys.answer(request.standby, json.loads(request.json))
@@ -276,7 +282,7 @@ class Agent:
             return False
 
     def _store(self, tree: int) -> JobStore:
-        return trees_for(self._settings.state_dir, tree, _user())
+        return user_tree_store(self._settings.state_dir, tree, _user())
 
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
@@ -293,12 +299,12 @@ class Agent:
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, slot: ExitStack
     ) -> Iterator[wire.FromNode]:
         try:
-            caller = self.admit("operate", context)
+            caller = self.authenticate("operate", context)
             first = next(messages)
         except StopIteration:
             return
         except Exception as error:
-            _tell(context, error)
+            _fail_call(context, error)
             return
         begin = first.begin
         try:
@@ -310,9 +316,9 @@ class Agent:
                     version=version("cw-snapshot"),
                 )
             check_begin(begin)
-            slot.enter_context(self.calls.answering("operate", caller))
-            if begin.HasField("restore") and (uid := caller_context.ordinary_user(caller)) is not None:
-                refuse_one_more(self._settings, of_uid(uid), begin.job)
+            slot.enter_context(self.calls.counting("operate", caller))
+            if begin.HasField("restore") and (uid := caller_context.ordinary_uid(caller)) is not None:
+                check_job_limit(self._settings, of_uid(uid), begin.job)
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
@@ -327,7 +333,7 @@ class Agent:
         self._under_way.append(begin)
         record = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
         ours, theirs = socket.socketpair()
-        frames = Frames(ours)
+        frames = FramedSocket(ours)
         with theirs:
             worker = self.workers.start(theirs, _S3 if begin.repository.startswith("s3://") else ())
         frames.send(wire.ToNode(reply=json.dumps(caller)))
@@ -341,9 +347,9 @@ class Agent:
                 yield message
             frames.end()
             if status := worker.wait():
-                raise WorkerDiedError(how=_how(status), log=record)
+                raise WorkerDiedError(how=_exit_text(status), log=record)
         except WorkerDiedError as error:
-            _tell(context, error)
+            _fail_call(context, error)
         finally:
             frames.end()
             worker.wait()
@@ -351,21 +357,21 @@ class Agent:
             self._under_way.remove(begin)
             self.moves.wake()
             if not begin.HasField("take"):  # it may have made a table anew
-                self._spare_agents()
+                self._exempt_agent_port()
         if said_no:
             forwarding.join()
 
 
 def _user() -> int | None:
-    return caller_context.ordinary_user(CALLER.get({}))
+    return caller_context.ordinary_uid(CALLER.get({}))
 
 
-def _how(status: int) -> str:
+def _exit_text(status: int) -> str:
     """Describe a subprocess return code."""
     return signal.Signals(-status).name if status < 0 else f"exit status {status}"
 
 
-def _facts(view: JobView) -> wire.JobFacts:
+def _job_facts(view: JobView) -> wire.JobFacts:
     return wire.JobFacts(
         state=_STATES[view.state],
         incarnation=view.record.incarnation,
@@ -376,7 +382,7 @@ def _facts(view: JobView) -> wire.JobFacts:
     )
 
 
-def _forward(messages: Iterator[wire.ToNode], frames: Frames) -> None:
+def _forward(messages: Iterator[wire.ToNode], frames: FramedSocket) -> None:
     """Relay from the coordinator to the worker while both are there. Returns when the coordinator is done."""
     with suppress(grpc.RpcError, OSError, Exception):
         for message in messages:
@@ -397,7 +403,7 @@ def _check_caller(context: grpc.ServicerContext) -> None:
         raise NotCoordinatorError(name=b", ".join(names).decode(errors="replace"), wanted=COORDINATOR)
 
 
-def _tell(context: grpc.ServicerContext, error: BaseException) -> None:
+def _fail_call(context: grpc.ServicerContext, error: BaseException) -> None:
     """End a call with an error of ours; the text is what :mod:`remote_errors` reads."""
     context.set_code(grpc.StatusCode.FAILED_PRECONDITION)
     context.set_details(remote_errors.to_text(error))

@@ -6,8 +6,8 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from cw_snapshot.coordinator.caller_context import Surroundings
-from cw_snapshot.coordinator.node.local_socket import Peer
+from cw_snapshot.coordinator.caller_context import CallerContext
+from cw_snapshot.coordinator.node.local_socket import SocketPeer
 from cw_snapshot.coordinator.slurm_allocation import step_daemon
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import cgroups, procfs
@@ -29,11 +29,11 @@ class CallerRefusedError(CwError):
         super().__init__(why=why, fix=fix)
 
 
-def _differs(peer: Peer, link: str) -> bool:
+def _differs(peer: SocketPeer, link: str) -> bool:
     return not Path(f"/proc/{peer.pid}/{link}").samefile(f"/proc/self/{link}")
 
 
-def refuse_strangers(peer: Peer) -> None:
+def refuse_non_local_user(peer: SocketPeer) -> None:
     """A uid means a user of this machine only outside containers.
 
     :raises CallerRefusedError: the caller is no such user.
@@ -47,7 +47,7 @@ def refuse_strangers(peer: Peer) -> None:
     peer.confirm()
 
 
-def refuse_sandbox(peer: Peer) -> None:
+def refuse_sandbox(peer: SocketPeer) -> None:
     """:raises CallerRefusedError: a job would not inherit something that restricts the caller."""
     # Entering it is no way out: root would then find its files through mounts that a user may have chosen.
     if _differs(peer, "ns/mnt") and step_daemon(peer.pid):
@@ -67,7 +67,7 @@ def refuse_sandbox(peer: Peer) -> None:
     peer.confirm()
 
 
-def join_cgroups(peer: Peer) -> None:
+def join_cgroups(peer: SocketPeer) -> None:
     """Move this process into all of the caller's control groups, where `sudo` would have left it."""
     theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
     peer.confirm()
@@ -79,8 +79,8 @@ def join_cgroups(peer: Peer) -> None:
         raise CallerRefusedError(why="is in a control group that the agent can't enter")
 
 
-def surroundings_of(peer: Peer, folder: int, environment: Mapping[str, str]) -> Surroundings:
+def caller_context_of(peer: SocketPeer, folder: int, environment: Mapping[str, str]) -> CallerContext:
     """What a job takes from this caller."""
     found = inherited.of_process(peer.pid)
     peer.confirm()
-    return Surroundings(peer.pid, folder, environment, found, peer.gid, peer.groups)
+    return CallerContext(peer.pid, folder, environment, found, peer.gid, peer.groups)

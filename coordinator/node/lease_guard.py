@@ -41,7 +41,7 @@ def _call(name: str, *arguments: Any) -> None:
         raise OSError(f"{name}: {os.strerror(ctypes.get_errno())}")
 
 
-class _Fuse:
+class _KillTimer:
     """Kills this process at a time of CLOCK_BOOTTIME, even if it is stopped (timer_create(2))."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class _Fuse:
         _call("timer_settime", self._timer, _TIMER_ABSTIME, when, None)
 
 
-class _Renewer:
+class _LeaseRenewer:
     def __init__(self, lease: Lease, tree: int, node: str, mark: int) -> None:
         self._lease, self._mark = lease, mark
         self._request = Renewal(lease.job, lease.serial, os.urandom(8).hex(), tree, node, "", 0)
@@ -89,8 +89,8 @@ class _Renewer:
         _readable([wake, *(link.fileno() for link, _ in links.values())], self._due - now())
         for link, _ in links.values():
             with suppress(OSError):
-                grant = lease_renewals.checked(
-                    link.recv(lease_renewals.MOST_BYTES), lease_renewals.GRANT, lambda _: lease.key
+                grant = lease_renewals.verify_renewal(
+                    link.recv(lease_renewals.MAX_BYTES), lease_renewals.GRANT, lambda _: lease.key
                 )
                 if grant and grant.guard == self._request.guard:
                     self.granted[grant.witness] = max(grant.sent, self.granted.get(grant.witness, 0))
@@ -115,7 +115,7 @@ def _has_ended(init: int) -> bool:
     return bool(pid)
 
 
-def _say(text: str) -> None:
+def _reply(text: str) -> None:
     """Our only words to the caller, which may have died."""
     with suppress(OSError):
         os.write(1, text.encode())
@@ -126,24 +126,24 @@ def _say(text: str) -> None:
 
 def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
     """Returns when the tree has ended, or before we are tied to it."""
-    renewer, fuse = _Renewer(lease, order["tree"], order["node"], order["mark"]), _Fuse()
+    renewer, fuse = _LeaseRenewer(lease, order["tree"], order["node"], order["mark"]), _KillTimer()
     init, pidfd, give_up = order["init"], order["pidfd"], now() + order["patience"]
     while True:
         deadline = renewer.step(_FIRST_ROUNDS, pidfd)
         if _readable([pidfd]):
-            return _say("the tree has ended")
+            return _reply("the tree has ended")
         if deadline > now() + lease.term / 2:
             break
         if now() > give_up:
             silent = [f"{w} (UDP {at})" for w, at in lease.witnesses.items() if w not in renewer.granted]
-            return _say(f"no grant from {', '.join(silent) or 'a majority in time'}")
+            return _reply(f"no grant from {', '.join(silent) or 'a majority in time'}")
     fuse.set(deadline)
     try:
         _call("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
     except OSError as error:
-        return _say(f"cw-init (pid {init}) can't be traced: {error}")
+        return _reply(f"cw-init (pid {init}) can't be traced: {error}")
     shared[:] = _DEADLINE.pack(deadline)
-    _say("ready")
+    _reply("ready")
     while not _has_ended(init):
         deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd)
         fuse.set(deadline)
@@ -151,9 +151,9 @@ def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
     return None
 
 
-def _report(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
+def _log_guard_death(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
     """The guard can't say why it died, so its parent does."""
-    _say("")
+    _reply("")
     status = os.waitstatus_to_exitcode(os.wait()[1])
     (deadline,) = _DEADLINE.unpack(shared)
     if not (status and deadline):
@@ -180,7 +180,7 @@ def main() -> None:
         os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"-1000")
     if not os.fork():  # so that our caller has no child to wait for
         shared = mmap.mmap(-1, _DEADLINE.size)
-        (_report if os.fork() else _guard)(lease, order, shared)
+        (_log_guard_death if os.fork() else _guard)(lease, order, shared)
     os._exit(0)
 
 

@@ -11,16 +11,16 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol.transport import Facts
-from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, write_json
+from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, write_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses
 
-PATIENCE = timedelta(seconds=8)
+FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new guard waits for its first majority."""
 _GUARD = ("-I", "-m", "cw_snapshot.coordinator.node.lease_guard")
 _FILE = "lease.json"
@@ -46,7 +46,7 @@ class ContainerLeaseError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class Guarding:
+class LeaseGuardProcess:
     """Starts a guard. The tree comes to no harm if that fails.
 
     :param told: `lease`, and the name of this `node`.
@@ -64,7 +64,8 @@ class Guarding:
             for fd in fds.values():
                 stack.callback(os.close, fd)
             json.dump(
-                order | fds | {"patience": PATIENCE.total_seconds(), "mark": old_addresses.EXEMPT}, given
+                order | fds | {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT},
+                given,
             )
             given.seek(0)
             self._process = subprocess.Popen(
@@ -88,7 +89,7 @@ class Guarding:
 
 
 def _open_log(log: Path) -> int:
-    with suppress(OSError, CwError), trusted_paths.hold(log) as held:
+    with suppress(OSError, CwError), trusted_paths.open_path(log) as held:
         return os.open(held.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     return os.open(os.devnull, os.O_WRONLY)
 
@@ -105,17 +106,21 @@ def guard(node: str, settings: Settings, question: Facts) -> Facts:
     """Guard the running `tree` under `lease`, unless that is done. One that is `new` may have ended."""
     lease, tree = question["lease"], question["tree"]
     job, store = lease["job"], tree_store(settings.state_dir, tree)
-    with exclusive(store.lock_path(job), job):  # a move under way would leave the guard behind
+    with job_lock(store.lock_path(job), job):  # a move under way would leave the guard behind
         try:
             record = store.running(job)
             if record.standby:
                 raise ContainerLeaseError(job=job)
-            if (store.folder(job) / PROMISE).exists():
+            if (store.folder(job) / PREPARED_FILE).exists():
                 raise BusyError(job=job, evidence=["its tree here waits for the verdict of a move"])
             if (held := lease_of(store, record)) is None:
                 for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
-                    old_addresses.spare(port, "udp")  # tables of older versions don't know the guard's mark
-                Guarding({"lease": lease, "node": node}, store, tree, record.init, Path(record.log)).confirm()
+                    old_addresses.exempt_port(
+                        port, "udp"
+                    )  # tables of older versions don't know the guard's mark
+                LeaseGuardProcess(
+                    {"lease": lease, "node": node}, store, tree, record.init, Path(record.log)
+                ).confirm()
             elif held["serial"] != lease["serial"]:
                 raise NotGuardedError(tree=tree, job=job, why="it has another")
         except (CwError, ProcessLookupError):

@@ -12,19 +12,19 @@ from functools import cache
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import lease_renewals
-from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Book, Holder, Lease
+from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
 from cw_snapshot.coordinator.protocol.transport import Facts
-from cw_snapshot.coordinator.records.jobs.local import check_identity
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
 
 _SCHEMA = "cw-snapshot/lease-book/1"
 _FORGET_SECONDS = 7 * 86400
 
 
 @dataclass(slots=True)
-class _Job:
-    book: Book
+class _WitnessedJob:
+    book: LeaseState
     since: float
     """When we read the book or first heard of the job. We may have made any grant just before."""
     admitted: dict[int, float] = field(default_factory=dict)
@@ -37,14 +37,14 @@ class _Job:
         return {guard: now - self.granted.get(guard, self.since) for guard in self.book.holders}
 
 
-class Witness:
+class LeaseWitness:
     """Thread-safe."""
 
     def __init__(self, node: str, state_dir: Path) -> None:
         self._node = node
         self._folder = state_dir / "leases"
         self._lock = threading.Lock()
-        self._jobs: dict[str, _Job] = {}
+        self._jobs: dict[str, _WitnessedJob] = {}
         self._swept = lease_renewals.now()
         for path in self._folder.glob("*.json"):
             try:
@@ -55,14 +55,14 @@ class Witness:
     def renew(self, datagram: bytes) -> bytes | None:
         """The grant for a guard's request, if it gets one."""
         with self._lock:
-            asked = lease_renewals.checked(datagram, lease_renewals.ASK, self._key)
+            asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
             if asked is None or asked.witness != self._node:
                 return None
             job = self._jobs[asked.job]
             book = job.book.grant(asked.serial, asked.guard, asked.tree, asked.node)
             if book is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
                 return None
-            self._keep(asked.job, job, book)
+            self._save(asked.job, job, book)
             job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
             self._sweep()
             return asked.signed(lease_renewals.GRANT, book.leases[-1].key)
@@ -70,7 +70,7 @@ class Witness:
     def answer(self, question: Facts) -> Facts:
         """The book of `job`, after one of: `admit` (a lease, with `gone`), `fence` or `withdraw` (a serial),
         `void`. With each guard's `silence`, and the `ages` of the leases, in seconds."""
-        name = check_identity("job id", question["job"])
+        name = check_name("job id", question["job"])
         with self._lock:
             self._sweep()
             job = self._find(name)
@@ -85,7 +85,7 @@ class Witness:
                 book = book.withdraw(question["withdraw"])
             elif "void" in question and book.leases:
                 book = replace(book, void=True)
-            self._keep(name, job, book)
+            self._save(name, job, book)
             ages = [lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in book.leases]
             return {"book": asdict(book), "silence": job.silence, "ages": ages}
 
@@ -96,20 +96,20 @@ class Witness:
     def _path(self, name: str) -> Path:
         return self._folder / f"{name}.json"
 
-    def _find(self, name: str) -> _Job:
+    def _find(self, name: str) -> _WitnessedJob:
         """:raises StateDamagedError: a witness that can't read its promises must not testify."""
         if name not in self._jobs and (document := read_json(self._path(name))) is not None:
             try:
                 if document["schema"] != _SCHEMA:
                     raise StateDamagedError(path=self._path(name), why=f"its schema is not {_SCHEMA}")
-                self._jobs[name] = _Job(book_of(document), lease_renewals.now())
+                self._jobs[name] = _WitnessedJob(lease_state_of(document), lease_renewals.now())
             except (KeyError, TypeError, AttributeError) as error:
                 raise StateDamagedError(path=self._path(name), why=repr(error)) from error
-        return self._jobs.get(name) or _Job(Book(), lease_renewals.now())
+        return self._jobs.get(name) or _WitnessedJob(LeaseState(), lease_renewals.now())
 
-    def _keep(self, name: str, job: _Job, book: Book) -> None:
+    def _save(self, name: str, job: _WitnessedJob, book: LeaseState) -> None:
         if book != job.book:
-            make_private(self._folder)
+            make_private_dir(self._folder)
             write_json(self._path(name), {"schema": _SCHEMA, **asdict(book)})
             job.book, self._jobs[name] = book, job
 
@@ -127,21 +127,21 @@ class Witness:
                     del self._jobs[name]
 
 
-def book_of(document: Facts) -> Book:
-    return Book(
+def lease_state_of(document: Facts) -> LeaseState:
+    return LeaseState(
         tuple(Lease(**lease) for lease in document["leases"]),
-        {guard: Holder(**holder) for guard, holder in document["holders"].items()},
+        {guard: LeaseHolder(**holder) for guard, holder in document["holders"].items()},
         document["fenced"],
         document["void"],
     )
 
 
 @cache
-def witness_of(node: str, state_dir: Path) -> Witness:
+def witness_of(node: str, state_dir: Path) -> LeaseWitness:
     """The agent's witness. It makes the first call before it starts any threads."""
-    return Witness(node, state_dir)
+    return LeaseWitness(node, state_dir)
 
 
 def answer(node: str, settings: Settings, question: Facts) -> Facts:
-    """See :meth:`Witness.answer`."""
+    """See :meth:`LeaseWitness.answer`."""
     return witness_of(node, settings.state_dir).answer(question)

@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
-from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_way, other_writers
+from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_parents, other_writers
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.shares.connections import Limits
+    from cw_snapshot.coordinator.shares.connections import SocketLimits
 
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
@@ -62,7 +62,7 @@ class UnknownPeerError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class SocketPeer:
     """The process that connected, with its effective ids at that time, all as we see them."""
 
     pid: int
@@ -88,11 +88,11 @@ def credentials(connection: socket.socket) -> tuple[int, int, int]:
     return _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
 
 
-def peer_of(connection: socket.socket) -> Peer:
+def peer_of(connection: socket.socket) -> SocketPeer:
     """:raises UnknownPeerError: the process that connected is gone or out of sight."""
     pid, uid, gid = credentials(connection)
     try:
-        peer = Peer(pid, procfs.read_stat(pid).starttime, uid, gid, _groups(connection))
+        peer = SocketPeer(pid, procfs.read_stat(pid).starttime, uid, gid, _groups(connection))
         if not _still_has_pid(connection, pid):
             raise UnknownPeerError()
     except (OSError, procfs.ProcessGoneError) as error:
@@ -148,7 +148,7 @@ def serve(
     path: Path,
     module: str,
     environment: Mapping[str, str],
-    limits: Limits,
+    limits: SocketLimits,
     death: signal.Signals = signal.SIGKILL,
 ) -> None:
     """Listen on a SOCK_SEQPACKET socket until this process ends. Returns once it listens.
@@ -168,10 +168,10 @@ def serve(
 
 
 def _listen(path: Path) -> socket.socket:
-    with trusted_paths.hold(path.parent, make=0o755) as folder:
+    with trusted_paths.open_path(path.parent, make=0o755) as folder:
         if who := other_writers(folder.stat):
             raise UntrustedPathError(path=path.parent, why=f"{who} can write it")
-        check_way(path.parent)
+        check_parents(path.parent)
         name = folder.path / path.name
         lock = os.open(f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # kept until we end
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -184,10 +184,12 @@ def _listen(path: Path) -> socket.socket:
     return listener
 
 
-def _accept(listener: socket.socket, command: list[str], environment: dict[str, str], limits: Limits) -> None:
-    from cw_snapshot.coordinator.shares.connections import Connections  # clients import this module too
+def _accept(
+    listener: socket.socket, command: list[str], environment: dict[str, str], limits: SocketLimits
+) -> None:
+    from cw_snapshot.coordinator.shares.connections import ConnectionServer  # clients import this module too
 
-    Connections(command, environment, limits, credentials).serve(listener)
+    ConnectionServer(command, environment, limits, credentials).serve(listener)
 
 
 def die_with(parent: int, death: int) -> None:

@@ -2,37 +2,42 @@
 
 from __future__ import annotations
 
-from cw_snapshot.coordinator.node.operations.participant import Work, Workplace
-from cw_snapshot.coordinator.protocol.node_requests import MoveOrder, Order, RestoreOrder, Role
+from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.protocol.node_requests import (
+    MigrationRole,
+    NodeMigrationRequest,
+    NodeRequest,
+    NodeRestoreRequest,
+)
 
 
-def work_for(order: Order, place: Workplace) -> Work:
+def participant_for(order: NodeRequest, place: OperationContext) -> Participant:
     """Imports only that work: a restore should not wait for the take's modules to load."""
-    if isinstance(order, MoveOrder):
-        return _move_work(order, place)
-    if isinstance(order, RestoreOrder):
-        from cw_snapshot.coordinator.node.operations.restore import RestoreWork
+    if isinstance(order, NodeMigrationRequest):
+        return _migration_participant(order, place)
+    if isinstance(order, NodeRestoreRequest):
+        from cw_snapshot.coordinator.node.operations.restore import RestoreParticipant
 
-        return RestoreWork(order, place)
+        return RestoreParticipant(order, place)
     if order.nccl:
-        from cw_snapshot.coordinator.node.operations.nccl_take import NcclTakeWork
+        from cw_snapshot.coordinator.node.operations.nccl_take import NcclTakeParticipant
 
-        return NcclTakeWork(order, place)
-    from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeWork
-    from cw_snapshot.coordinator.node.operations.take import TakeWork
+        return NcclTakeParticipant(order, place)
+    from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
+    from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 
-    return (GpuTakeWork if order.gpu else TakeWork)(order, place)
+    return (GpuTakeParticipant if order.gpu else TakeParticipant)(order, place)
 
 
-def _move_work(order: MoveOrder, place: Workplace) -> Work:
-    if order.role is Role.SOURCE:
-        from cw_snapshot.coordinator.node.migration.source import SourceWork
+def _migration_participant(order: NodeMigrationRequest, place: OperationContext) -> Participant:
+    if order.role is MigrationRole.SOURCE:
+        from cw_snapshot.coordinator.node.migration.source import SourceParticipant
 
-        return SourceWork(order, place)
-    if order.role is Role.DESTINATION:
-        from cw_snapshot.coordinator.node.migration.destination import DestinationWork
+        return SourceParticipant(order, place)
+    if order.role is MigrationRole.DESTINATION:
+        from cw_snapshot.coordinator.node.migration.destination import DestinationParticipant
 
-        return DestinationWork(order, place)
-    from cw_snapshot.coordinator.node.migration.participant import StayingWork
+        return DestinationParticipant(order, place)
+    from cw_snapshot.coordinator.node.migration.participant import StayingParticipant
 
-    return StayingWork(order, place)
+    return StayingParticipant(order, place)

@@ -14,7 +14,7 @@ import grpc
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -34,11 +34,11 @@ class PortTakenError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _guarded(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
+def _authenticated(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
     def answer(request: Any, context: grpc.ServicerContext) -> Any:
         try:
-            CALLER.set(caller := agent.admit(method.__name__, context))
-            with agent.calls.answering(getattr(request, "topic", method.__name__), caller):
+            CALLER.set(caller := agent.authenticate(method.__name__, context))
+            with agent.calls.counting(getattr(request, "topic", method.__name__), caller):
                 return method(request)
         except Exception as error:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
@@ -56,7 +56,7 @@ def listener_options() -> list[tuple[str, int]]:
     ]
 
 
-def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], None]) -> grpc.Server:
+def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[], None]) -> grpc.Server:
     """Repair what a dead agent left behind, then start serving.
 
     :param address: HOST:PORT.
@@ -66,7 +66,7 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
     server = grpc.server(
         ThreadPoolExecutor(_THREADS, "call"),
         handlers=[
-            service.handler(agent, partial(_guarded, agent), name)
+            service.handler(agent, partial(_authenticated, agent), name)
             for name in (service.SERVICE, service.FOR_USERS)
         ],
         options=listener_options(),
@@ -75,7 +75,7 @@ def serve(agent: Agent, address: str, identity: Identity, ready: Callable[[], No
         server.add_secure_port(address, identity.server())
     except RuntimeError as error:
         raise PortTakenError(address=address) from error
-    agent.start_beside(address)
+    agent.start_services(address)
     server.start()
     agent.workers.warm(_WARM_AFTER)
     ready()

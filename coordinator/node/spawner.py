@@ -36,7 +36,7 @@ _OWN_COMM = Path("/proc/self/comm")
 _MESSAGE_BYTES = 4096
 
 
-class Forked:
+class ForkedWorker:
     """A worker that is the spawner's child."""
 
     def __init__(self, pid: int, ticket: socket.socket) -> None:
@@ -55,7 +55,7 @@ class Forked:
         return self._status
 
 
-class Workers:
+class WorkerLauncher:
     """Starts the workers of one agent. Thread-safe.
 
     :param program: the worker's command line, without its arguments `FD NODE`.
@@ -80,7 +80,9 @@ class Workers:
         timer.daemon = True
         timer.start()
 
-    def start(self, connection: socket.socket, needs: Iterable[str] = ()) -> Forked | subprocess.Popen[bytes]:
+    def start(
+        self, connection: socket.socket, needs: Iterable[str] = ()
+    ) -> ForkedWorker | subprocess.Popen[bytes]:
         """Start a worker with a copy of `connection`.
 
         :param needs: modules that it will import. The spawner keeps them for later workers.
@@ -102,14 +104,14 @@ class Workers:
                 self._requests.close()
                 self._requests = None
 
-    def _fork(self, request: bytes, connection: socket.socket) -> Forked | None:
+    def _fork(self, request: bytes, connection: socket.socket) -> ForkedWorker | None:
         ticket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with suppress(OSError):
             with theirs:
                 socket.send_fds(self._spawner(), [request], [connection.fileno(), theirs.fileno()])
             word, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
             if word == b"pid":
-                return Forked(int(pid), ticket)
+                return ForkedWorker(int(pid), ticket)
         ticket.close()
         return None
 
@@ -130,7 +132,7 @@ class Workers:
         )
 
 
-class _Code:
+class _LoadedModules:
     """The files of our modules. Old modules must not meet the programs and modules of a newer release.
 
     :param started: when this process began, in nanoseconds since the epoch.
@@ -167,25 +169,25 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
     """
     _, node, fd, started = arguments
     comm = _rename(COMM)
-    code = _Code(int(started))
+    code = _LoadedModules(int(started))
     with socket.socket(fileno=int(fd)) as requests:
         forked = _fork_on_request(requests, code) if code.load(modules) else None
     if forked is None:
         return 0
     connection, ticket = forked
     _rename(comm)
-    _tell(ticket, f"pid {os.getpid()}")
+    _write_ticket(ticket, f"pid {os.getpid()}")
     status = 1
     try:
         status = main([str(connection), node])
     finally:
-        _tell(ticket, str(status))  # the ticket stays open until the process is gone
+        _write_ticket(ticket, str(status))  # the ticket stays open until the process is gone
     # Runs once the threads have ended. Unloading the modules would copy the pages shared with the spawner.
     atexit.register(os._exit, status)
     return status
 
 
-def _fork_on_request(requests: socket.socket, code: _Code) -> tuple[int, int] | None:
+def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int, int] | None:
     """Returns its connection and ticket in each worker, and at last None in the spawner."""
     workers: dict[int, tuple[int, int]] = {}  # pid and ticket, by pidfd
     events = select.poll()
@@ -194,7 +196,7 @@ def _fork_on_request(requests: socket.socket, code: _Code) -> tuple[int, int] | 
         ready = events.poll()[0][0]
         if ready in workers:
             pid, ticket = workers.pop(ready)
-            _tell(ticket, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+            _write_ticket(ticket, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
             events.unregister(ready)
             os.close(ready)
             os.close(ticket)
@@ -224,6 +226,6 @@ def _rename(comm: str) -> str:
     return before
 
 
-def _tell(ticket: int, text: str) -> None:
+def _write_ticket(ticket: int, text: str) -> None:
     with suppress(OSError):  # the agent is gone
         os.write(ticket, text.encode())

@@ -9,20 +9,20 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 _TOPICS: dict[str, str] = {
-    "guard": "lease_holding:guard",
+    "guard": "lease_guard_start:guard",
     "lease": "lease_witness:answer",
-    "health": "health:readings",
+    "health": "monitoring.health:readings",
     "cache": "cache_topic:answer",
-    "flow-echo": "flow_probe:echo",
-    "link-close": "link_probe:close",
-    "link-listen": "link_probe:listen",
-    "link-measure": "link_probe:measure",
-    "nics": "link_probe:nics",
-    "remove": "..records.removal:answer",
-    "sockets": "socket_count:of_tree",
-    "start": "start_check:answer",
-    "trees": "census:trees",
-    "waits": "waits:of_tree",
+    "flow-echo": "monitoring.flow_probe:echo",
+    "link-close": "monitoring.link_probe:close",
+    "link-listen": "monitoring.link_probe:listen",
+    "link-measure": "monitoring.link_probe:measure",
+    "nics": "monitoring.link_probe:nics",
+    "remove": "..records.jobs.removal:answer",
+    "sockets": "jobs.socket_count:of_tree",
+    "start": "jobs.start_checks:answer",
+    "trees": "jobs.inventory:trees",
+    "waits": "monitoring.wait_times:of_tree",
 }
 """MODULE:FUNCTION, from this package. It takes the node's name, its settings and the question, runs in one of
 the agent's threads, and documents its fields."""

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.local import check_identity
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import UsageError
 
 
 def check_begin(begin: wire.Begin) -> None:
     """:raises BadIdentityError, UsageError: a value could lead out of the folder that it is meant for."""
-    check_identity("name of an operation", begin.operation)
-    check_identity("job id", begin.job)
+    check_name("name of an operation", begin.operation)
+    check_name("job id", begin.job)
     if begin.restore.snapshot:
-        check_identity("snapshot id", begin.restore.snapshot)
+        check_name("snapshot id", begin.restore.snapshot)
     if begin.restore.manifest:
-        check_identity("manifest digest", begin.restore.manifest)
+        check_name("manifest digest", begin.restore.manifest)
     check_folder(begin.restore.redirect_to)
 
 

@@ -24,29 +24,29 @@ from functools import cache, partial
 from typing import Any
 
 from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.cache.node_cache import Cache
-from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
-from cw_snapshot.coordinator.cache.write_backend import WriteBehind
+from cw_snapshot.coordinator.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.node import spawner
-from cw_snapshot.coordinator.node.operations.participant import Work, Workplace
-from cw_snapshot.coordinator.node.participants import work_for
+from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.wire_checks import check_begin
 from cw_snapshot.coordinator.protocol.barrier import (
     ENDINGS,
-    Command,
-    Member,
+    BarrierParticipant,
     Phase,
+    PhaseCommand,
     Reaction,
     Vote,
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
-from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import from_wire
-from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.records.jobs.user_view import trees_for
+from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.requester import act_for
 from cw_snapshot.coordinator.resource_limits import (
@@ -56,27 +56,27 @@ from cw_snapshot.coordinator.resource_limits import (
 )
 from cw_snapshot.coordinator.settings import Settings, load_settings
 from cw_snapshot.coordinator.signals import ignore_signals
-from cw_snapshot.coordinator.state import BusyError, exclusive
+from cw_snapshot.coordinator.state import BusyError, job_lock
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
 
 _UNREACHABLE = "the coordinator can't be reached any more"
-_WORKS = tuple(
+_PARTICIPANT_MODULES = tuple(
     f"cw_snapshot.coordinator.node.{name}"
-    for name in ("restore", "nccl_take", "move_source", "move_destination")
+    for name in ("operations.restore", "operations.nccl_take", "migration.source", "migration.destination")
 )
-"""What `work_for` imports on demand, and the spawner ahead."""
+"""What `participant_for` imports on demand, and the spawner ahead."""
 
-Incoming = Command | wire.Finish | None
+Incoming = PhaseCommand | wire.Finish | None
 """None: the agent is gone."""
 
 
-class Worker:
-    """Carries messages between the agent and a :class:`Member`, and does what the member says."""
+class OperationWorker:
+    """Carries messages between the agent and a :class:`BarrierParticipant`, and does what the member says."""
 
-    def __init__(self, frames: Frames, member: Member) -> None:
+    def __init__(self, frames: FramedSocket, member: BarrierParticipant) -> None:
         self._frames = frames
         self._member = member
         self._inbox: queue.Queue[Incoming] = queue.Queue()
@@ -111,7 +111,7 @@ class Worker:
         except OSError:
             return  # the reader of this socket learns it too
 
-    def confer(self, question: dict[str, Any]) -> dict[str, Any]:
+    def exchange(self, question: dict[str, Any]) -> dict[str, Any]:
         """:raises NodeGaveUpError: the phase was abandoned."""
         self.send(wire.FromNode(question=json.dumps(question)))
         if not (text := self._replies.get()):
@@ -119,12 +119,12 @@ class Worker:
         reply: dict[str, Any] = json.loads(text)
         return reply
 
-    def listen(self, work: Work) -> None:
+    def listen(self, work: Participant) -> None:
         """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
             if kind == "claims":
-                self.broker.answered(message.claims)
+                self.broker.deliver(message.claims)
             elif kind == "command":
                 try:
                     phase = Phase(message.command.phase)
@@ -132,39 +132,39 @@ class Worker:
                     phase = Phase.ABORT
                 if message.command.epoch == self._member.epoch:
                     if phase in ENDINGS:
-                        self._give_up(work, "the coordinator gave up")
+                        self._abandon(work, "the coordinator gave up")
                     elif message.command.json:
-                        work.hear(json.loads(message.command.json))
-                self._inbox.put(Command(message.command.epoch, phase))
+                        work.receive_input(json.loads(message.command.json))
+                self._inbox.put(PhaseCommand(message.command.epoch, phase))
             elif kind == "reply":
                 self._replies.put(message.reply)
             elif kind == "finish":
                 self._inbox.put(message.finish)
-        self._give_up(work, _UNREACHABLE)
+        self._abandon(work, _UNREACHABLE)
         self._inbox.put(None)
 
-    def _give_up(self, work: Work, why: str) -> None:
+    def _abandon(self, work: Participant, why: str) -> None:
         self._no_more = self._no_more or why
-        self.broker.gone()
+        self.broker.disconnect()
         self._replies.put("")
         work.interrupt(why)
 
-    def run(self, work: Work) -> None:
+    def run(self, work: Participant) -> None:
         """Until the operation is over."""
         threading.Thread(target=self.listen, args=(work,), name="agent", daemon=True).start()
         while True:
             try:
-                message = self._inbox.get(timeout=self._left(work))
+                message = self._inbox.get(timeout=self._seconds_left(work))
             except queue.Empty:
                 why = f"no GO came within {work.pause_limit:g} s: the job resumes by itself"
-                self._react(work, self._member.alone(why))
+                self._react(work, self._member.lose_coordinator(why))
                 continue
-            if isinstance(message, Command):
-                work.aborted |= message == Command(self._member.epoch, Phase.ABORT)
+            if isinstance(message, PhaseCommand):
+                work.aborted |= message == PhaseCommand(self._member.epoch, Phase.ABORT)
                 self._react(work, self._member.command(message))
             elif message is None:
                 if not self._member.over:
-                    self._react(work, self._member.alone(_UNREACHABLE))
+                    self._react(work, self._member.lose_coordinator(_UNREACHABLE))
                 elif not self._member.why:
                     work.finish(durable=False)
                 return
@@ -178,12 +178,12 @@ class Worker:
         self._error = error
         self._vote(Vote(self._member.epoch, self._member.node, phase, False), {})
 
-    def _left(self, work: Work) -> float | None:
+    def _seconds_left(self, work: Participant) -> float | None:
         if work.stopped_since is None:
             return None
         return max(0.0, work.stopped_since + work.pause_limit - time.monotonic())
 
-    def _react(self, work: Work, *reactions: Reaction | None) -> None:
+    def _react(self, work: Participant, *reactions: Reaction | None) -> None:
         told: dict[str, Any] = {}
         pending, undone = list(reactions), False
         while pending:
@@ -204,7 +204,7 @@ class Worker:
             elif reaction is not None:
                 why_not = ""
                 try:
-                    told = work.do(reaction.phase)
+                    told = work.run_phase(reaction.phase)
                 except Exception as error:
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
@@ -212,9 +212,9 @@ class Worker:
         if undone:
             self._rejoin(work)
 
-    def _rejoin(self, work: Work) -> None:
+    def _rejoin(self, work: Participant) -> None:
         try:
-            work.rejoin()
+            work.finish_undo()
         except Exception as worse:
             self.refuse(Phase.ABORT, worse)
 
@@ -241,29 +241,31 @@ class NodeGaveUpError(CwError):
     code = "node-gave-up"
 
 
-def work_of(begin: wire.Begin, worker: Worker, settings: Settings, op: Operation) -> Work:
+def participant_of(
+    begin: wire.Begin, worker: OperationWorker, settings: Settings, op: Operation
+) -> Participant:
     """What `begin` asks for."""
     keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
-    place = Workplace(
+    place = OperationContext(
         settings_for(begin, settings),
-        trees_for(settings.state_dir, begin.tree, caller_context.ordinary_user()),
+        user_tree_store(settings.state_dir, begin.tree, caller_context.ordinary_uid()),
         partial(Repository.open, begin.repository, keys),
         worker.broker,
         worker.progress,
         op,
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
-        confer=worker.confer,
+        confer=worker.exchange,
     )
-    own = Cache.of(worker.node, settings)
+    own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
-        behind = cache(lambda: WriteBehind(begin.repository, own.shelf(begin.job, begin.take.shelf)))
+        behind = cache(lambda: WriteBehindBackend(begin.repository, own.entry(begin.job, begin.take.shelf)))
         place = replace(place, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif told := begin.restore.whereabouts:
-        near = NearestFirst(begin.repository, Whereabouts(**json.loads(told)), worker.node, own)
+        near = NearestFirstBackend(begin.repository, CacheLocations(**json.loads(told)), worker.node, own)
         place = replace(
             place, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
         )
-    return work_for(from_wire(begin), place)
+    return participant_for(from_wire(begin), place)
 
 
 def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
@@ -278,7 +280,7 @@ def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
     )
 
 
-def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[None]:
+def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[None]:
     """Lock a tree for one operation. The coordinator's lock is not enough: it may have died while this node
     is still undoing its work.
 
@@ -287,18 +289,18 @@ def alone_on(begin: wire.Begin, settings: Settings) -> AbstractContextManager[No
     if service.is_plan(begin):
         return nullcontext()
     lock = tree_store(settings.state_dir, begin.tree).lock_path(begin.job)
-    if lock.with_name(PROMISE).exists():
+    if lock.with_name(PREPARED_FILE).exists():
         waits = f"its tree here waits for the verdict of a move: `cw-snapshot migrate {begin.job} --settle`"
         raise BusyError(job=begin.job, evidence=[waits])
-    return exclusive(lock, begin.job)
+    return job_lock(lock, begin.job)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Entry point. Exits with 0 even if the operation failed, because the vote carries the error."""
     if arguments[0] == spawner.SPAWNER:
         ignore_signals()
-        return spawner.serve(arguments, main, _WORKS)
-    frames = Frames(socket.socket(fileno=int(arguments[0])))
+        return spawner.serve(arguments, main, _PARTICIPANT_MODULES)
+    frames = FramedSocket(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
     first = frames.receive(wire.ToNode())
@@ -310,7 +312,7 @@ def main(arguments: Sequence[str]) -> int:
     begin = first.begin
     kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")
     phases = from_wire(begin).phases
-    worker = Worker(frames, Member(begin.epoch, arguments[1], phases))
+    worker = OperationWorker(frames, BarrierParticipant(begin.epoch, arguments[1], phases))
     try:
         check_begin(begin)
         settings = load_settings(os.environ, {})
@@ -318,10 +320,10 @@ def main(arguments: Sequence[str]) -> int:
         name = f"{begin.operation}.{begin.tree}"
         part = {"part_of": begin.operation, "tree": begin.tree}
         with (
-            alone_on(begin, settings),
+            tree_lock(begin, settings),
             operation(settings, kind, begin.job, part, nodes=[worker.node], name=name) as op,
         ):
-            worker.run(work_of(begin, worker, settings, op))
+            worker.run(participant_of(begin, worker, settings, op))
             op.failure = worker.failure
     except Exception as error:
         worker.refuse(phases[0], error)

@@ -13,32 +13,33 @@ from functools import partial
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.interrupted_migration import located
-from cw_snapshot.coordinator.cluster.jobs import StillRuns, refuse_if_running
-from cw_snapshot.coordinator.cluster.lease_quorum import panel_of
+from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running
+from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations import failures, incarnations
-from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.cluster_findings import without_inner_connections
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
-from cw_snapshot.coordinator.operations.executor import Landing, Site
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
-from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, member_names
+from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
+from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, participant_names
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
-from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
-from cw_snapshot.coordinator.protocol.node_requests import Order, RestoreOrder
-from cw_snapshot.coordinator.protocol.transport import Facts, Links
+from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest
+from cw_snapshot.coordinator.protocol.transport import Facts, Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
-from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobNotRunningError
-from cw_snapshot.coordinator.records.operation_records import last_durable
-from cw_snapshot.coordinator.records.operations.recording import new_name
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.records.operation_records import last_durable_seconds
+from cw_snapshot.coordinator.records.operations.recording import new_operation_id
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, UsageError
@@ -50,7 +51,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
 
-class AgentSite(Site):
+class ClusterExecutor(Executor):
     """:raises NoClusterError: on first use, if there is no `cluster` and the settings name none."""
 
     in_cluster = True
@@ -65,7 +66,7 @@ class AgentSite(Site):
         self._facts: Mapping[str, wire.NodeFacts] = {}
         self._bytes: dict[str | None, tuple[int, int]] = {}
         self._sums = (0, 0)
-        self._links: NodeLinks | None = None
+        self._links: AgentTransport | None = None
 
     @property
     def cluster(self) -> Cluster:
@@ -81,7 +82,7 @@ class AgentSite(Site):
         return found
 
     def _lock(self, job: str) -> AbstractContextManager[None]:
-        return self.store.cluster.alone(job)
+        return self.store.cluster.lock(job)
 
     def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
         """Reach these nodes, once in each session."""
@@ -91,7 +92,7 @@ class AgentSite(Site):
             self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
         return self._facts
 
-    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+    def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
         self.connect(job, nodes)
         questions = {
             tree: partial(self._clients[node].ask, "sockets", {"job": job, "tree": tree})
@@ -111,43 +112,43 @@ class AgentSite(Site):
             for node, f in self._facts.items()
         }
 
-    def link(
+    def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[Order],
+        orders: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
-    ) -> Links:
-        return self.link_members(member_names(nodes), nodes, orders, repository, broker, gpu=gpu)
+    ) -> Transport:
+        return self.open_named_transport(participant_names(nodes), nodes, orders, repository, broker, gpu=gpu)
 
-    def link_members(
+    def open_named_transport(
         self,
         members: Sequence[str],
         nodes: Sequence[str],
-        orders: Sequence[Order],
+        orders: Sequence[NodeRequest],
         repository: Repository | None = None,
         broker: ChunkBroker | None = None,
         *,
         gpu: bool = False,
-    ) -> NodeLinks:
+    ) -> AgentTransport:
         """As :meth:`link`, with a name for each member."""
         job, broker = orders[0].job, broker or LocalBroker(ChunkIndex(()))
         self.connect(job, nodes)
         newest = max(facts.newest_epoch for facts in self._facts.values())
         common = wire.Begin(
             epoch=Epochs(self.settings.state_dir / "epochs.json").next(job, newest),
-            operation=self.op.id if self.op else new_name("plan"),
+            operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
-        if isinstance(repository, CachedRepository) and isinstance(orders[0], RestoreOrder):
-            common.restore.whereabouts = json.dumps(asdict(repository.whereabouts(orders[0].snapshot)))
+        if isinstance(repository, CachedRepository) and isinstance(orders[0], NodeRestoreRequest):
+            common.restore.whereabouts = json.dumps(asdict(repository.cache_locations(orders[0].snapshot)))
         begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
         for begin in begins.values():
             begin.MergeFrom(common)
         self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
-        self._links = NodeLinks(
+        self._links = AgentTransport(
             {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
         )
         return self._links
@@ -160,7 +161,7 @@ class AgentSite(Site):
                 wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
             )
 
-    def before(self, phase: Phase) -> None:
+    def before_phase(self, phase: Phase) -> None:
         if phase in (Phase.PAGES, Phase.UPLOAD):
             self.stage(phase)
         elif self.op:
@@ -182,16 +183,16 @@ class AgentSite(Site):
 
     # -- takes --------------------------------------------------------------------------
 
-    def check(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> Facts:
         if request.collapse:
             raise UsageError(
                 what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
             )
-        self.nodes = located(self.store.cluster, self.job(request.job), self.cluster).nodes
+        self.nodes = current_record(self.store.cluster, self.job(request.job), self.cluster).nodes
         return {}
 
-    def watch(self, request: TakeRequest) -> Callable[[], bool]:
-        return StillRuns(self.store.cluster, self.job(request.job), self.cluster)
+    def running_check(self, request: TakeRequest) -> Callable[[], bool]:
+        return RunningCheck(self.store.cluster, self.job(request.job), self.cluster)
 
     def replication(self, repository: Repository) -> Replication | None:
         assert self.op is not None
@@ -204,22 +205,22 @@ class AgentSite(Site):
             address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
         }
 
-    def _brief(self, facts: Mapping[str, Facts]) -> None:
+    def _attach_inputs(self, facts: Mapping[str, Facts]) -> None:
         assert self._links is not None
-        self._links.brief(facts)
+        self._links.attach_inputs(facts)
 
-    def knows_nccl(self, job: str) -> bool:
+    def supports_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
 
     def expected_durable(self, request: TakeRequest) -> float | None:
-        return last_durable(self.settings.state_dir, request.job)
+        return last_durable_seconds(self.settings.state_dir, request.job)
 
-    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+    def filter_findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
         found = {member: told["findings"] for member, told in facts.items()}
         kept = without_inner_connections(found, self.job(job).former_addresses)
         return {member: {**told, "findings": kept[member]} for member, told in facts.items()}
 
-    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
         job = self.job(report.job)
         return job.incarnation, {
             "take": {
@@ -236,20 +237,22 @@ class AgentSite(Site):
             "job": None,
         }
 
-    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
-        finished = done.barrier.outcome is Outcome.DONE
+    def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
+        finished = done.barrier.outcome is BarrierOutcome.DONE
         if done.raised and (finished or not isinstance(done.raised, InterruptedBySignalError)):
             raise done.raised
         if not finished:
-            raise failures.of_take(done) from done.raised
-        failures.refuse_harm(done, snapshot)
+            raise failures.take_error(done) from done.raised
+        failures.raise_if_harmed(done, snapshot)
 
-    def keep_down(self, job: str) -> None:
-        self.store.cluster.keep_down(self.job(job))
+    def mark_stopped(self, job: str) -> None:
+        self.store.cluster.mark_stop_requested(self.job(job))
 
-    def end_silent(self, job: str, done: Conducted) -> list[str]:
+    def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         silent = {
-            t: self.nodes[t] for t, member in enumerate(member_names(self.nodes)) if member in done.silent
+            t: self.nodes[t]
+            for t, member in enumerate(participant_names(self.nodes))
+            if member in done.silent
         }
         return [
             f"the tree on {node} may still run, and continues without the others: {why}. "
@@ -259,15 +262,17 @@ class AgentSite(Site):
 
     # -- restores -----------------------------------------------------------------------
 
-    def accept(self, commit: Commit) -> None:
+    def check_restore(self, commit: Commit) -> None:
         choose_nodes(len(commit.nodes), self.nodes)
 
     @contextmanager
-    def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
+    def place_restore(
+        self, request: RestoreRequest, commit: Commit, repository: Repository
+    ) -> Iterator[RestorePlacement]:
         job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
         where = incarnations.may_run_on(self.store.cluster, commit, known, cluster.nodes)
         if term := incarnations.lease_term(request, commit, known):
-            leases.check(cluster, term)
+            leases.check_term(cluster, term)
         if request.replaces:
             if known and known.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
@@ -292,14 +297,14 @@ class AgentSite(Site):
                     if term:
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
                     else:
-                        leases.do_without(job, awake.result())
+                        leases.void_leases(job, awake.result())
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
                 landing = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, landing, term)
-                recorded = incarnations.recorded(
+                recorded = incarnations.provisional_record(
                     self.store.cluster, record, known, due=bool(request.replaces)
                 )
                 with recorded, ExitStack() as leased:
@@ -312,22 +317,24 @@ class AgentSite(Site):
         """Get a lease for a restore, and send it to the members with the next phase."""
         assert self._links is not None
         self.refuse_old_agents(job.nodes, leases.PROTOCOL)
-        with panel_of(job.id, self.cluster) as panel:
-            lease = leases.begin(panel, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
-            members = zip(member_names(job.nodes), job.nodes, strict=True)
-            self._links.brief({member: {"lease": asdict(lease), "node": node} for member, node in members})
+        with quorum_of(job.id, self.cluster) as panel:
+            lease = leases.acquire(panel, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+            members = zip(participant_names(job.nodes), job.nodes, strict=True)
+            self._links.attach_inputs(
+                {member: {"lease": asdict(lease), "node": node} for member, node in members}
+            )
             try:
                 yield
             except CwError as error:
-                if not isinstance(error, failures.RestoreUnsureError):
+                if not isinstance(error, failures.RestoreInDoubtError):
                     leases.withdraw(panel, lease)
                 raise
 
-    def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Landing:
+    def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
         nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
         times = commit.summary.get("take", {}).get("node_times", {})
-        if any("down" in one for one in times.values()) and not self.knows_nccl(commit.job):
+        if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         known, managed = (commit.summary.get(key, {}) for key in ("interfaces", "management"))
         taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
@@ -335,16 +342,19 @@ class AgentSite(Site):
         job = commit.summary.get("cluster_job") or {}
         former, management = job.get("former_addresses", {}), self._addresses(management=True)
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
-        gpu, outside = any("gpu" in tree for _, tree in taken), resets.outside([tree.sockets for tree in old])
-        return Landing(nodes, 0, placement.after_moves(job), gpu, outside=outside)
+        gpu, outside = (
+            any("gpu" in tree for _, tree in taken),
+            resets.external_connections([tree.sockets for tree in old]),
+        )
+        return RestorePlacement(nodes, 0, placement.after_migrations(job), gpu, outside=outside)
 
-    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
         outcome = done.barrier.outcome
         if done.raised and not isinstance(done.raised, InterruptedBySignalError):
             raise done.raised
-        if outcome is not Outcome.DONE:
+        if outcome is not BarrierOutcome.DONE:
             # After GO, a node that has heard COMPLETE keeps its tree.
-            running = dict(enumerate(landing.nodes)) if outcome is Outcome.LOST else {}
-            raise failures.of_restore(
+            running = dict(enumerate(landing.nodes)) if outcome is BarrierOutcome.LOST else {}
+            raise failures.restore_error(
                 job, done, self._kill(job, landing.incarnation, running)
             ) from done.raised

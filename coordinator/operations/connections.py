@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.tcp.in_transit import Unheld
+from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
 
 class LateOutsideConnectionError(CwError):
@@ -22,15 +22,15 @@ class LateOutsideConnectionError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def reported(dumps: Iterable[Facts]) -> list[Unheld]:
+def reported_ends(dumps: Iterable[Facts]) -> list[InTransitEnd]:
     """:param dumps: the members' facts of SKELETON. Older agents report nothing."""
-    return [Unheld(*one) for facts in dumps for one in facts.get("unheld", ())]
+    return [InTransitEnd(*one) for facts in dumps for one in facts.get("unheld", ())]
 
 
-def briefs(dumps: Mapping[str, Facts]) -> dict[str, Facts]:
+def ends_by_participant(dumps: Mapping[str, Facts]) -> dict[str, Facts]:
     """For each member, the ends whose other end it may have."""
-    to: dict[str, list[Unheld]] = {}
-    for one in reported(dumps.values()):
+    to: dict[str, list[InTransitEnd]] = {}
+    for one in reported_ends(dumps.values()):
         to.setdefault(one.remote, []).append(one)
     found = {
         m: [one for a in facts.get("addresses", ()) for one in to.get(a, ())] for m, facts in dumps.items()
@@ -38,7 +38,7 @@ def briefs(dumps: Mapping[str, Facts]) -> dict[str, Facts]:
     return {member: {"unheld": ends} for member, ends in found.items() if ends}
 
 
-def of_departed_clients(ends: Collection[Unheld], addresses: Collection[str]) -> list[Unheld]:
+def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:
     """Queued connections with data from a client that has closed, and may have been one of the job.
 
     :param addresses: of the job's nodes.

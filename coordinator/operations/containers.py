@@ -6,10 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, member_names, place
-from cw_snapshot.coordinator.records.jobs.standbys import Target
+from cw_snapshot.coordinator.operations.placement import (
+    Interfaces,
+    OldTree,
+    Placement,
+    participant_names,
+    place,
+)
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.owners import owner_of_commit
-from cw_snapshot.coordinator.slurm_allocation import labels_here
+from cw_snapshot.coordinator.slurm_allocation import with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import Commit
 
@@ -44,7 +50,7 @@ class OtherOwnersContainerError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def check_targets(commit: Commit, targets: Sequence[Target] = ()) -> None:
+def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> None:
     """:raises ContainerSnapshotError: it needs more or fewer containers.
     :raises OtherOwnersContainerError: one belongs to somebody else."""
     for target in targets:
@@ -55,10 +61,14 @@ def check_targets(commit: Commit, targets: Sequence[Target] = ()) -> None:
         return
     if not old:
         raise HostSnapshotError(snapshot=commit.snapshot)
-    several = f"start them with `cw-standby --nnodes {len(old)}` in front of the command (docs/guides/containers.md)."
+    several = (
+        f"start them with `cw-standby --nnodes {len(old)}` in front of the command "
+        "(docs/guides/containers.md)."
+    )
     one = (
         "start one with the same user and volumes that runs `sleep infinity`, then "
-        f"`cw-snapshot restore {commit.snapshot} --into CONTAINER`. Or use cw-standby (docs/guides/containers.md)."
+        f"`cw-snapshot restore {commit.snapshot} --into CONTAINER`. Or use cw-standby "
+        "(docs/guides/containers.md)."
     )
     raise ContainerSnapshotError(
         snapshot=commit.snapshot,
@@ -83,24 +93,26 @@ def place_into(
     nodes: Sequence[str],
     interfaces: Mapping[str, Interfaces],
     former: Mapping[str, str],
-    targets: Sequence[Target],
+    targets: Sequence[TargetContainer],
     *,
     management: Mapping[str, Interfaces] | None = None,
 ) -> Placement:
     """As :func:`place`. A container with a network of its own counts as a node."""
     hosts, known = list(nodes), dict(interfaces)
-    for tree, (member, target) in enumerate(zip(member_names(nodes), targets, strict=False)):
+    for tree, (member, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:
             hosts[tree], known[member] = member, target.interfaces
     found = place(old, hosts, known, former, management)
     return replace(found, trees=[replace(tree, node=nodes[tree.tree]) for tree in found.trees])
 
 
-def record_in(target: Target, record: Mapping[str, Any], placement: Placement | None) -> dict[str, Any]:
+def record_in(
+    target: TargetContainer, record: Mapping[str, Any], placement: Placement | None
+) -> dict[str, Any]:
     """A job's record, with the old container's facts replaced by the new one's."""
     return {
         **record,
-        "labels": labels_here(record.get("labels", {}), {}) | target.labels,
+        "labels": with_allocation_labels(record.get("labels", {}), {}) | target.labels,
         "ends": target.ends,
         "owner": target.owner,
         "former_addresses": placement.former if placement else {},

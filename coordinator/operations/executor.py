@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Protocol
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.open_repository import repository_name
 from cw_snapshot.coordinator.operations import connections
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.placement import Placement
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.node_requests import Order
-from cw_snapshot.coordinator.protocol.transport import Facts, Links
+from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
+from cw_snapshot.coordinator.protocol.transport import Facts, Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
@@ -36,17 +36,17 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.replication import Replication
-    from cw_snapshot.coordinator.node.operations.take_report import TreeReport
+    from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
 
 
-class Progress(Protocol):
+class ProgressSink(Protocol):
     """Displays an operation's progress. Never called in the pause."""
 
     def phase(self, name: str) -> None: ...
     def bytes_done(self, done: int, total: int) -> None: ...
 
 
-class Quiet:
+class NoProgress:
     """Progress that nobody watches."""
 
     def phase(self, name: str) -> None: ...
@@ -54,7 +54,7 @@ class Quiet:
 
 
 @dataclass(frozen=True, slots=True)
-class Landing:
+class RestorePlacement:
     """The placement and identity of a restored job."""
 
     nodes: Sequence[str]
@@ -70,7 +70,7 @@ class Landing:
     """On nodes: the ports of each tree's connections that lead out of the job."""
 
 
-class Site(ABC):
+class Executor(ABC):
     """One operation at a time runs within :meth:`session`."""
 
     in_cluster: bool
@@ -82,10 +82,10 @@ class Site(ABC):
         self.settings = settings
         self.op: Operation | None = None
         self.begun = 0.0
-        self._progress: Progress = Quiet()
+        self._progress: ProgressSink = NoProgress()
 
     @contextmanager
-    def session(self, kind: str, job: str, details: Facts | None, progress: Progress) -> Iterator[None]:
+    def session(self, kind: str, job: str, details: Facts | None, progress: ProgressSink) -> Iterator[None]:
         """Lock the job, record the operation as :attr:`op`, and turn the first signal into an error.
 
         :param details: for the record; None for a plan, which is neither locked nor recorded.
@@ -121,12 +121,12 @@ class Site(ABC):
         :param root: the pid of a job that has no record.
         """
         if self.settings.max_pause is None:
-            more = deadlines.pause_for_sockets(self._most_sockets(job, nodes, root), moving=moving)
+            more = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
             self._held.callback(setattr, self, "settings", self.settings)
             self.settings = replace(self.settings, max_pause=self.settings.pause_limit + more)
 
     @abstractmethod
-    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+    def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
         """The most that one tree holds. A tree that can't be counted has none; the operation reports why."""
 
     def stage(self, name: str) -> None:
@@ -140,18 +140,18 @@ class Site(ABC):
         """:raises BusyError: another operation holds the job."""
 
     @abstractmethod
-    def link(
+    def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[Order],
+        orders: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
-    ) -> Links:
+    ) -> Transport:
         """Give each node the order of the same index. Only a take's plan needs no repository."""
 
-    def before(self, phase: Phase) -> None:  # noqa: B027
+    def before_phase(self, phase: Phase) -> None:  # noqa: B027
         """Called before each phase, also in the pause."""
 
     def bytes_done(self, member: str | None, done: int, total: int) -> None:
@@ -163,11 +163,11 @@ class Site(ABC):
     # -- takes --------------------------------------------------------------------------
 
     @abstractmethod
-    def check(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> Facts:
         """Raise if the request can't be served here. Returns details for the operation's record."""
 
     @abstractmethod
-    def watch(self, request: TakeRequest) -> Callable[[], bool]:
+    def running_check(self, request: TakeRequest) -> Callable[[], bool]:
         """A cheap test of whether all of the job still runs."""
 
     @abstractmethod
@@ -184,67 +184,67 @@ class Site(ABC):
         :returns: what `force` has let pass.
         :raises ConnectionInTransitError: the snapshot may lack what a process of the job has sent.
         """
-        ends = connections.reported(dumps.values())
+        ends = connections.reported_ends(dumps.values())
         if not ends:
             return []
         addresses = {address for facts in dumps.values() for address in facts.get("addresses", ())}
         doubtful = connections.of_departed_clients(ends, addresses | self._node_addresses())
         if doubtful and not force:
             hint = "if those clients are not part of the job, --force leaves their connections out"
-            raise in_transit.ConnectionInTransitError(evidence=[*in_transit.described(doubtful), hint])
-        self._brief(connections.briefs(dumps))
-        return in_transit.described(doubtful)
+            raise in_transit.ConnectionInTransitError(evidence=[*in_transit.evidence_lines(doubtful), hint])
+        self._attach_inputs(connections.ends_by_participant(dumps))
+        return in_transit.evidence_lines(doubtful)
 
     def _node_addresses(self) -> set[str]:
         return set()
 
-    def _brief(self, facts: Mapping[str, Facts]) -> None:  # noqa: B027
+    def _attach_inputs(self, facts: Mapping[str, Facts]) -> None:  # noqa: B027
         """Give members facts along with the next phase. A single one knows them already."""
 
-    def knows_nccl(self, job: str) -> bool:
+    def supports_nccl(self, job: str) -> bool:
         """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""
         return True
 
     @property
-    def tree_report(self) -> TreeReport | None:
-        """After :meth:`link`: the full account of the take, if its work runs in this process."""
+    def tree_report(self) -> TreeTakeReport | None:
+        """After :meth:`open_transport`: the full account of the take, if its work runs in this process."""
         return None
 
-    def findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
+    def filter_findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
         """The members' facts, without findings that hold only for a tree seen alone."""
         return dict(facts)
 
     @abstractmethod
-    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
         """The job's incarnation and the summary for its commit (docs/internals/repository.md)."""
 
     @abstractmethod
-    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+    def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
         """If anything failed, raise the error whose exit code says what became of the job.
 
         :param snapshot: the one that was committed, or empty.
         """
 
-    def keep_down(self, job: str) -> None:
+    def mark_stopped(self, job: str) -> None:
         """After `take --stop`: record that no recovery may bring the job back."""
         return
 
-    def end_silent(self, job: str, done: Conducted) -> list[str]:
+    def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         """After `take --stop`: kill trees that did not confirm their end. Returns notes on those left."""
         return []
 
     # -- restores -----------------------------------------------------------------------
 
     @abstractmethod
-    def accept(self, commit: Commit) -> None:
+    def check_restore(self, commit: Commit) -> None:
         """Raise if this kind of site can't restore the snapshot."""
 
     @abstractmethod
-    def landing(
+    def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
-    ) -> AbstractContextManager[Landing]:
+    ) -> AbstractContextManager[RestorePlacement]:
         """Place the trees and reserve the job's next incarnation; an error within takes that back."""
 
     @abstractmethod
-    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
         """If anything failed, kill what still runs and raise."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError, TakeAbortedError
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
-from cw_snapshot.coordinator.protocol.barrier import Outcome, Phase
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
+from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
 
-CONSEQUENCES = ("page-link", "move-called-off", "node-gave-up")
+SECONDARY_CODES = ("page-link", "move-called-off", "node-gave-up")
 """Codes of errors that follow from another member's."""
 
 
@@ -24,7 +24,7 @@ class RestoreAbortedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class RestoreUnsureError(CwError):
+class RestoreInDoubtError(CwError):
     """The restore failed after the job was resumed, and its trees on {nodes} may run: those nodes are
     unreachable. All other trees were killed. Cause: {cause}
 
@@ -40,7 +40,7 @@ class RestoreUnsureError(CwError):
         return str(self.fields["nodes"]).split(", ")
 
 
-class MoveAbortedError(CwError):
+class MigrationAbortedError(CwError):
     """The move was aborted, and the job keeps running where it was. Cause: {cause}
 
     Fix: {fix}
@@ -50,7 +50,7 @@ class MoveAbortedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def refuse_harm(done: Conducted, snapshot: str) -> None:
+def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
     """Part of the job can be lost after the pause even though the snapshot is durable.
 
     :raises CwError: a node reported such a loss.
@@ -60,7 +60,7 @@ def refuse_harm(done: Conducted, snapshot: str) -> None:
         raise harm
 
 
-def _harm(done: Conducted) -> CwError | None:
+def _harm(done: OperationResult) -> CwError | None:
     """The nodes' reports of lost parts of the job."""
     harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     for other in harm[1:]:
@@ -68,7 +68,7 @@ def _harm(done: Conducted) -> CwError | None:
     return harm[0] if harm else None
 
 
-def of_take(done: Conducted) -> CwError:
+def take_error(done: OperationResult) -> CwError:
     """The error for a failed take. The worst error on any node determines the job's state."""
     if (harm := _harm(done)) is not None:
         return harm
@@ -86,11 +86,11 @@ def of_take(done: Conducted) -> CwError:
         evidence += [line for line in error.evidence if line not in evidence]
     cause = barrier.why[0] if barrier.why else "no reason is known"
     fix = worst.fix if worst is not None and worst.fix else "take again."
-    kind = SnapshotLostError if barrier.outcome is Outcome.LOST else TakeAbortedError
+    kind = SnapshotLostError if barrier.outcome is BarrierOutcome.LOST else TakeAbortedError
     return kind(cause=cause, fix=fix, evidence=evidence)
 
 
-def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
+def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> CwError:
     """The error for a failed restore: a refusal unchanged, anything else by its effect on the restore.
 
     :param left: nodes that may still run a part of it.
@@ -106,7 +106,7 @@ def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
     cause = barrier.why[0] if barrier.why else "no reason is known"
     if left:
         evidence += [f"{node}: {why}" for node, why in left.items()]
-        return RestoreUnsureError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
+        return RestoreInDoubtError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
     for error in done.errors.values():
         if error.code == "container-too-small":
             return error
@@ -114,14 +114,14 @@ def of_restore(job: str, done: Conducted, left: Mapping[str, str]) -> CwError:
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
 
 
-def of_move(done: Conducted) -> Exception:
+def migration_error(done: OperationResult) -> Exception:
     """The error for a move that is off: harm or a refusal unchanged, anything else as its cause."""
     if (harm := _harm(done)) is not None:
         return harm
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
         return done.raised
     # One member's failure breaks its partner's link, and that may be reported first.
-    errors = sorted(done.errors.values(), key=lambda error: error.code in CONSEQUENCES)
+    errors = sorted(done.errors.values(), key=lambda error: error.code in SECONDARY_CODES)
     first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
     refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
     if first and first.exit_code in refused and done.barrier.phase in (Phase.PLAN, Phase.AHEAD, Phase.OPEN):
@@ -129,4 +129,6 @@ def of_move(done: Conducted) -> Exception:
     evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
     evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
     cause = first.message if first else done.barrier.why[0]
-    return MoveAbortedError(cause=cause, fix=(first and first.fix) or "migrate again.", evidence=evidence)
+    return MigrationAbortedError(
+        cause=cause, fix=(first and first.fix) or "migrate again.", evidence=evidence
+    )

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import open_tree
-from cw_snapshot.coordinator.node.operations.participant import Workplace
-from cw_snapshot.coordinator.node.participants import work_for
+from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
-from cw_snapshot.coordinator.operations.executor import Landing, Site
-from cw_snapshot.coordinator.operations.local_transport import DirectLink
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.local_transport import LocalTransport
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.node_requests import Order
-from cw_snapshot.coordinator.protocol.transport import Facts, Links
+from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
+from cw_snapshot.coordinator.protocol.transport import Facts, Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.resource_limits import refuse_low_limits
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
@@ -33,8 +33,8 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.operations.take import TakeWork
-    from cw_snapshot.coordinator.node.operations.take_report import TreeReport
+    from cw_snapshot.coordinator.node.operations.take import TakeParticipant
+    from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
 
 
 class ClusterSnapshotError(CwError):
@@ -52,7 +52,7 @@ def is_of_cluster(commit: Commit) -> bool:
     return len(commit.nodes) != 1 or bool(commit.summary.get("cluster_job"))
 
 
-class ThisMachine(Site):
+class LocalExecutor(Executor):
     """Needs no agent, and imports nothing of gRPC."""
 
     in_cluster = False
@@ -63,22 +63,22 @@ class ThisMachine(Site):
 
     def _lock(self, job: str) -> AbstractContextManager[None]:
         refuse_low_limits()  # as a worker does
-        return exclusive(self.store.lock_path(job), job)
+        return job_lock(self.store.lock_path(job), job)
 
-    def _most_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
+    def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
         from cw_snapshot.snapshot.cost.tree_size import count_sockets  # imports numpy
 
         return count_sockets(root or self.store.running(job).root_pid)
 
-    def link(
+    def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[Order],
+        orders: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
-    ) -> Links:
+    ) -> Transport:
         (node,), (order,) = nodes, orders
 
         def opened() -> Repository:
@@ -86,38 +86,42 @@ class ThisMachine(Site):
             return repository
 
         progress, name = partial(self.bytes_done, None), self.op.id if self.op else ""
-        place = Workplace(
+        place = OperationContext(
             self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
         )
-        self._link = DirectLink(node, work_for(order, place))
+        self._link = LocalTransport(node, participant_for(order, place))
         return self._link
 
     # -- takes --------------------------------------------------------------------------
 
-    def check(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> Facts:
         return {"root": request.pid or self.store.running(request.job).root_pid}
 
-    def watch(self, request: TakeRequest) -> Callable[[], bool]:
-        return partial(_still_runs, self.check(request)["root"])
+    def running_check(self, request: TakeRequest) -> Callable[[], bool]:
+        return partial(_still_runs, self.check_take(request)["root"])
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         try:
-            self.link(
-                self.nodes, [request.order(plan_only=True)], None, LocalBroker(ChunkIndex(())), gpu=False
+            self.open_transport(
+                self.nodes,
+                [request.node_request(plan_only=True)],
+                None,
+                LocalBroker(ChunkIndex(())),
+                gpu=False,
             )
-            return float(self._link.work.do(Phase.PLAN)["predicted"]["durable_seconds"])
+            return float(self._link.work.run_phase(Phase.PLAN)["predicted"]["durable_seconds"])
         except (CwError, OSError):  # it is ending or changing
             return None
 
     @property
-    def _take(self) -> TakeWork:
-        return cast("TakeWork", self._link.work)
+    def _take(self) -> TakeParticipant:
+        return cast("TakeParticipant", self._link.work)
 
     @property
-    def tree_report(self) -> TreeReport:
+    def tree_report(self) -> TreeTakeReport:
         return self._take.report
 
-    def summary(self, report: TakeReport) -> tuple[int, Facts]:
+    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
         (facts,), document = report.node_facts.values(), report.to_json()
         kept = ("pause_seconds", "pause_parts_seconds", "compared", "collapse", "pages")
         summary = {
@@ -130,7 +134,7 @@ class ThisMachine(Site):
         }
         return facts["record"]["incarnation"] if facts["record"] else 0, summary
 
-    def raise_take_failure(self, done: Conducted, snapshot: str) -> None:
+    def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
         if (error := self._link.error or done.raised) is None:
             return
         if snapshot:
@@ -145,14 +149,16 @@ class ThisMachine(Site):
 
     # -- restores -----------------------------------------------------------------------
 
-    def accept(self, commit: Commit) -> None:
+    def check_restore(self, commit: Commit) -> None:
         if is_of_cluster(commit):
             raise ClusterSnapshotError(
                 snapshot=commit.snapshot, nodes=", ".join(n.node for n in commit.nodes)
             )
 
     @contextmanager
-    def landing(self, request: RestoreRequest, commit: Commit, repository: Repository) -> Iterator[Landing]:
+    def place_restore(
+        self, request: RestoreRequest, commit: Commit, repository: Repository
+    ) -> Iterator[RestorePlacement]:
         incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
         placement = None
         if request.into and request.into[0].interfaces:
@@ -160,9 +166,9 @@ class ThisMachine(Site):
             old = old_tree(node.node, {}, open_tree(repository, node.ref).metadata)
             former = (commit.summary.get("job") or {}).get("former_addresses", {})
             placement = place_into([old], self.nodes, {}, former, request.into)
-        yield Landing(self.nodes, incarnation, placement)
+        yield RestorePlacement(self.nodes, incarnation, placement)
 
-    def raise_restore_failure(self, job: str, done: Conducted, landing: Landing) -> None:
+    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
         if error := self._link.error or done.raised:
             raise error
 

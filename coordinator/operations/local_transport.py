@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import queue
 
-from cw_snapshot.coordinator.node.operations.participant import Work
+from cw_snapshot.coordinator.node.operations.participant import Participant
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
-from cw_snapshot.coordinator.protocol.transport import Answer, Arrived, Ended, Links
+from cw_snapshot.coordinator.protocol.transport import InboxMessage, PhaseAnswer, StreamEnded, Transport
 from cw_snapshot.coordinator.signals import ignore_signals
 
 
-class DirectLink(Links):
+class LocalTransport(Transport):
     """Nothing is lost or late here, so the member needs no epoch and no deadline: its guard watches."""
 
     epoch = 0
 
-    def __init__(self, member: str, work: Work) -> None:
+    def __init__(self, member: str, work: Participant) -> None:
         self.inbox = queue.Queue()
         self.work = work
         self.error: BaseException | None = None
@@ -23,16 +23,16 @@ class DirectLink(Links):
         self._member = member
         self._over = False
 
-    def tell(self, phase: Phase) -> None:
+    def send_phase(self, phase: Phase) -> None:
         if phase is Phase.ABORT:
             self._undo()
             return
         try:
-            answer = Answer(Vote(self.epoch, self._member, phase, True), self.work.do(phase))
+            answer = PhaseAnswer(Vote(self.epoch, self._member, phase, True), self.work.run_phase(phase))
         except Exception as error:
             self.error = error
-            answer = Answer(Vote(self.epoch, self._member, phase, False, str(error)))
-        self.inbox.put(Arrived(self._member, answer))
+            answer = PhaseAnswer(Vote(self.epoch, self._member, phase, False, str(error)))
+        self.inbox.put(InboxMessage(self._member, answer))
 
     def finish(self, *, durable: bool) -> None:
         try:
@@ -43,7 +43,7 @@ class DirectLink(Links):
 
     def close(self) -> None:
         self._undo()
-        self.inbox.put(Arrived(self._member, Ended(None)))
+        self.inbox.put(InboxMessage(self._member, StreamEnded(None)))
 
     def _undo(self) -> None:
         ignore_signals()  # if one comes just now, close() undoes

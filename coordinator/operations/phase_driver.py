@@ -11,19 +11,27 @@ from datetime import timedelta
 from itertools import pairwise
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, Outcome, Phase
-from cw_snapshot.coordinator.protocol.transport import Answer, Arrived, Asked, BytesDone, Ended, Facts, Links
+from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.transport import (
+    BytesDone,
+    Facts,
+    InboxMessage,
+    PhaseAnswer,
+    RoundReport,
+    StreamEnded,
+    Transport,
+)
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, raise_if_interrupted
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
 """Node, bytes done, total bytes."""
-Chair = Callable[[Mapping[str, Facts], float], Mapping[str, Facts]]
+RoundHandler = Callable[[Mapping[str, Facts], float], Mapping[str, Facts]]
 """Turns the questions of all members, and the time, into their replies."""
 
 
 @dataclass(slots=True)
-class Conducted:
+class OperationResult:
     """The result of an operation."""
 
     barrier: Barrier
@@ -49,16 +57,16 @@ class Conducted:
         return {k: v for phase in phases for k, v in self.facts.get(phase, {}).get(member, {}).items()}
 
 
-class Conductor:
+class PhaseDriver:
     """Sends the barrier's phases to the nodes and passes their votes back."""
 
     def __init__(
         self,
         barrier: Barrier,
-        links: Links,
+        links: Transport,
         limits: Mapping[Phase, timedelta],
         progress: OnProgress,
-        chair: Chair | None = None,
+        chair: RoundHandler | None = None,
     ) -> None:
         self._chair = chair
         self._round: dict[str, Facts] = {}
@@ -68,19 +76,23 @@ class Conductor:
         self._progress = progress
         self._open = set(barrier.nodes)
         self._unsure: set[str] = set()
-        self.result = Conducted(barrier)
+        self.result = OperationResult(barrier)
 
-    def lead(
-        self, before: Callable[[Phase], None], conclude: Callable[[Conducted], bool], settling: timedelta
-    ) -> Conducted:
-        """The whole operation: :meth:`run`, conclude, :meth:`settle`. Failures are in the result.
+    def run_to_end(
+        self,
+        before: Callable[[Phase], None],
+        conclude: Callable[[OperationResult], bool],
+        settling: timedelta,
+    ) -> OperationResult:
+        """The whole operation: :meth:`run`, conclude, :meth:`wait_for_participants`. Failures are in the
+        result.
 
         :param conclude: called after the last yes; returns `durable` for the members.
         """
         try:
             try:
                 self.run(before)
-                agreed = self._barrier.outcome is Outcome.DONE and self.result.raised is None
+                agreed = self._barrier.outcome is BarrierOutcome.DONE and self.result.raised is None
                 durable = agreed and conclude(self.result)
             finally:
                 ignore_signals()
@@ -89,10 +101,10 @@ class Conductor:
         except Exception as error:
             self.result.raised = self._links.cause = error
         finally:
-            self.result.silent = self.settle(settling)
+            self.result.silent = self.wait_for_participants(settling)
         return self.result
 
-    def run(self, before: Callable[[Phase], None] = lambda _: None) -> Conducted:
+    def run(self, before: Callable[[Phase], None] = lambda _: None) -> OperationResult:
         """Run until every node has voted yes in every phase, or the operation ends early.
 
         A signal (:mod:`signals`) can end it too.
@@ -103,30 +115,30 @@ class Conductor:
             self._run(before)
         except InterruptedBySignalError as error:
             self.result.raised = self._links.cause = error
-            self._give_up(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
+            self._abort(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
         except BaseException:
-            self._give_up("the coordinator gave up")
+            self._abort("the coordinator gave up")
             raise
         finally:
             gc.enable()
         return self.result
 
-    def _give_up(self, why: str) -> None:
+    def _abort(self, why: str) -> None:
         if (told := self._barrier.fail(why)) is not None:
-            self._links.tell(told)
+            self._links.send_phase(told)
 
     def _run(self, before: Callable[[Phase], None]) -> None:
         begun = time.monotonic()
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
             if phase in ENDINGS:
-                self._links.tell(phase)
+                self._links.send_phase(phase)
                 break
             before(phase)
             raise_if_interrupted()
             if phase is Phase.STOP:
                 gc.disable()  # with thousands of nodes a collection walks all their messages, in the pause
-            self._links.tell(phase)
+            self._links.send_phase(phase)
             following = self._await(phase)
             if phase is Phase.GO:
                 gc.enable()
@@ -150,39 +162,39 @@ class Conductor:
             if told is not None or self._barrier.outcome:
                 return told
 
-    def _handle(self, arrived: Arrived) -> Phase | None:
+    def _handle(self, arrived: InboxMessage) -> Phase | None:
         node, what = arrived.node, arrived.what
         if isinstance(what, BytesDone):
             self._progress(node, what.done, what.total)
             return None
-        if isinstance(what, Asked):
+        if isinstance(what, RoundReport):
             self._round[node] = what.facts
             if self._chair is not None and len(self._round) == len(self._barrier.nodes):
                 asked, self._round = self._round, {}
                 self._links.reply(self._chair(asked, time.monotonic()))
             return None
-        if isinstance(what, Ended):
+        if isinstance(what, StreamEnded):
             self._open.discard(node)
             if what.error is not None:
                 self._unsure.add(node)
-                self._blame(node, what.error)
+                self._record_error(node, what.error)
             why = getattr(what.error, "plain", what.error.message) if what.error else "its worker ended"
             return self._barrier.fail(f"{node}: {why}")
         if what.vote.yes:
             self.result.facts.setdefault(what.vote.phase, {})[node] = what.facts
         elif what.error is not None:
-            self._blame(node, what.error)
+            self._record_error(node, what.error)
         return self._barrier.vote(what.vote)
 
-    def _blame(self, node: str, error: CwError) -> None:
+    def _record_error(self, node: str, error: CwError) -> None:
         known = self.result.errors.get(node)
         if known is None or error.exit_code > known.exit_code:
             self.result.errors[node] = error
 
-    def settle(self, limit: timedelta) -> frozenset[str]:
+    def wait_for_participants(self, limit: timedelta) -> frozenset[str]:
         """Wait for every node to finish. Returns those that did not finish cleanly: their state is
         unknown."""
-        done = self._barrier.outcome is Outcome.DONE
+        done = self._barrier.outcome is BarrierOutcome.DONE
         self._links.close()
         deadline = time.monotonic() + limit.total_seconds()
         while self._open:
@@ -190,14 +202,14 @@ class Conductor:
                 arrived = self._links.inbox.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
                 break
-            if isinstance(arrived.what, Ended):
+            if isinstance(arrived.what, StreamEnded):
                 self._open.discard(arrived.node)
                 # One that never heard of the operation's end: the stream broke.
                 if arrived.what.error is not None:
                     self._unsure.add(arrived.node)
-                    self._blame(arrived.node, arrived.what.error)
-            elif isinstance(arrived.what, Answer) and arrived.what.error is not None:
+                    self._record_error(arrived.node, arrived.what.error)
+            elif isinstance(arrived.what, PhaseAnswer) and arrived.what.error is not None:
                 if done:
                     self._unsure.add(arrived.node)
-                self._blame(arrived.node, arrived.what.error)
+                self._record_error(arrived.node, arrived.what.error)
         return frozenset(self._open | self._unsure)

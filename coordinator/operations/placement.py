@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.network.addresses import AddressMap, pair
+from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
 Interfaces = Mapping[str, Sequence[str]]
 """Addresses of a node by interface, in its order."""
@@ -45,7 +45,7 @@ class OldTree:
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class PlacedTree:
     """A tree and where it goes."""
 
     tree: int
@@ -59,7 +59,7 @@ class Placed:
 class Placement:
     """All trees of a job."""
 
-    trees: list[Placed]
+    trees: list[PlacedTree]
     peers: dict[str, str]
     """Maps every old address, including those of earlier allocations, to the lowest-numbered tree that had
     it."""
@@ -72,13 +72,13 @@ class Placement:
     """As in `ClusterJob`."""
 
     @property
-    def leads(self) -> dict[str, str]:
+    def redirect_table(self) -> dict[str, str]:
         """`former` and `redirects`, for
         :func:`cw_snapshot.snapshot.network.translation.old_addresses.install`.
         """
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
-    def after_moves(self, job: Mapping[str, Any]) -> Placement:
+    def after_migrations(self, job: Mapping[str, Any]) -> Placement:
         """Add the ports that the job still knows at addresses from before its moves.
 
         :param job: its `ClusterJob` at the take, as JSON.
@@ -130,7 +130,7 @@ def place(
     """
     management = management or {}
     placed = [
-        Placed(number, tree.node, node, _own(tree, interfaces[node], management.get(node, {})))
+        PlacedTree(number, tree.node, node, _own(tree, interfaces[node], management.get(node, {})))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
     peers: dict[str, str] = {}
@@ -168,18 +168,22 @@ def _all(interfaces: Interfaces) -> set[str]:
 
 def _own(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[str, str]:
     used = tree.hosts("local")
-    extra = {address: now for address, now in paired(tree.management, management).items() if address in used}
-    return paired(tree.interfaces, interfaces) | extra
+    extra = {
+        address: now
+        for address, now in pair_interfaces(tree.management, management).items()
+        if address in used
+    }
+    return pair_interfaces(tree.interfaces, interfaces) | extra
 
 
-def paired(old: Interfaces, new: Interfaces) -> dict[str, str]:
+def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
     """Pair interfaces by name, and the rest by order."""
     left = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():
         partner = name if name in new else (left.pop(0) if left else None)
         if partner is not None:
-            table |= pair(addresses, new[partner])
+            table |= pair_addresses(addresses, new[partner])
     return table
 
 
@@ -216,7 +220,7 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     ]
 
 
-def member_names(nodes: Sequence[str]) -> list[str]:
+def participant_names(nodes: Sequence[str]) -> list[str]:
     """A name for each tree: that of its node, with its number where a node has several."""
     count = Counter(nodes)
     return [node if count[node] == 1 else f"{node}#{tree}" for tree, node in enumerate(nodes)]

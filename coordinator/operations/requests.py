@@ -8,15 +8,15 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-    from cw_snapshot.coordinator.records.jobs.standbys import Target
-    from cw_snapshot.snapshot.memory.shadows.journal import Fault
+    from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+    from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +33,14 @@ class TakeRequest:
     """First collapse the job's small pages into huge pages."""
     gpu: bool = False
     """It may use GPUs."""
-    fault: Fault | None = None
+    fault: InjectedShadowFault | None = None
     """Test switch."""
     restart: bool = False
     """It is stopped only to be restored at once, so a recovery may bring it back."""
 
-    def order(self, tree: int = 0, *, plan_only: bool = False) -> TakeOrder:
+    def node_request(self, tree: int = 0, *, plan_only: bool = False) -> NodeTakeRequest:
         """One tree's share."""
-        return TakeOrder(
+        return NodeTakeRequest(
             self.job, tree, self.pid, self.stop, self.force, self.gpu, plan_only, self.collapse, self.fault
         )
 
@@ -53,7 +53,7 @@ class RestoreRequest:
     files: FilePolicy = FilePolicy.REFUSE
     redirect_to: Path | None = None
     assume_dead: Sequence[str] = ()
-    into: Sequence[Target] = ()
+    into: Sequence[TargetContainer] = ()
     """The new container of each tree."""
     lease: timedelta | None = None
     """The term of its lease; zero for none, None for the one that the job had."""

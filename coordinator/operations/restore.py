@@ -8,16 +8,16 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.containers import check_targets, record_in
-from cw_snapshot.coordinator.operations.executor import Landing, Progress, Site
-from cw_snapshot.coordinator.operations.phase_driver import Conducted, Conductor
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, Barrier, Phase
-from cw_snapshot.coordinator.protocol.node_requests import Readdressing, RestoreOrder
+from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.coordinator.records.jobs.local import JobOutOfSightError
-from cw_snapshot.coordinator.records.liveness import is_locked, lives
+from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
+from cw_snapshot.coordinator.records.liveness import init_holds_lock, process_alive
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -40,9 +40,9 @@ class OriginalRunsError(CwError):
 
 def restore(
     request: RestoreRequest,
-    site: Site,
+    site: Executor,
     repository: Repository,
-    progress: Progress,
+    progress: ProgressSink,
     *,
     plan_only: bool = False,
 ) -> RestoreReport:
@@ -57,9 +57,9 @@ def restore(
     commit = repository.read_commit(request.snapshot)
     check_targets(commit, request.into)
     if not request.is_placed:
-        site.accept(commit)
+        site.check_restore(commit)
     _refuse_if_original_runs(commit)
-    start_findings.to_keep(commit.job, request.findings, strict=site.settings.strict_start)
+    start_findings.to_record(commit.job, request.findings, strict=site.settings.strict_start)
     options = {
         "files": request.files.value,
         "redirect_to": str(request.redirect_to) if request.redirect_to else None,
@@ -71,10 +71,10 @@ def restore(
     report = RestoreReport(commit.job, commit.snapshot, site.in_cluster)
     with site.session("restore", commit.job, details, progress):
         try:
-            with site.landing(request, commit, repository) as landing:
-                orders = _orders(request, commit, landing, site, plan_only=plan_only)
-                done = _conduct(site, landing, orders, repository)
-                _collect(landing, done, report)
+            with site.place_restore(request, commit, repository) as landing:
+                orders = _node_requests(request, commit, landing, site, plan_only=plan_only)
+                done = _run_phases(site, landing, orders, repository)
+                _fill_report(landing, done, report)
                 site.raise_restore_failure(commit.job, done, landing)
                 _keep_start_findings(request, site, report)
         finally:
@@ -88,16 +88,18 @@ def restore(
 def _refuse_if_original_runs(commit: Commit) -> None:
     """`take --pid` leaves no job record, so search for the root process itself."""
     original = commit.summary.get("original")
-    if original and lives(**{"space": commit.summary.get("original_space", 0), **original}):
+    if original and process_alive(**{"space": commit.summary.get("original_space", 0), **original}):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])
     job = commit.summary.get("job")  # of another state directory, or of a container that shares its folder
-    if job and is_locked(status := Path(job["status"])) and not status.exists():  # cw-init outlives its job
+    if (
+        job and init_holds_lock(status := Path(job["status"])) and not status.exists()
+    ):  # cw-init outlives its job
         raise JobOutOfSightError(job=commit.job)
 
 
-def _orders(
-    request: RestoreRequest, commit: Commit, landing: Landing, site: Site, *, plan_only: bool
-) -> list[RestoreOrder]:
+def _node_requests(
+    request: RestoreRequest, commit: Commit, landing: RestorePlacement, site: Executor, *, plan_only: bool
+) -> list[NodeRestoreRequest]:
     records = commit.summary.get("records") or [commit.summary.get("job")] * len(commit.nodes)
     new = landing.placement
     if request.into:
@@ -106,7 +108,7 @@ def _orders(
     found = [] if site.in_cluster else [finding.to_json() for finding in request.findings]
     of_start = {"start": {"findings": found, "strict": site.settings.strict_start}}
     return [
-        RestoreOrder(
+        NodeRestoreRequest(
             commit.job,
             tree,
             commit.snapshot,
@@ -117,48 +119,52 @@ def _orders(
             request.redirect_to,
             site.settings.trust,
             plan_only,
-            Readdressing(new.trees[tree].own, new.peers, new.endpoints, new.leads) if new else None,
+            AddressTables(new.trees[tree].own, new.peers, new.endpoints, new.redirect_table) if new else None,
             request.into[tree].placeholder if request.into else None,
         )
         for tree, node in enumerate(commit.nodes)
     ]
 
 
-def _conduct(
-    site: Site, landing: Landing, orders: Sequence[RestoreOrder], repository: Repository
-) -> Conducted:
+def _run_phases(
+    site: Executor, landing: RestorePlacement, orders: Sequence[NodeRestoreRequest], repository: Repository
+) -> OperationResult:
     def before(phase: Phase) -> None:
-        site.before(phase)
+        site.before_phase(phase)
         if phase is Phase.FETCH:
             landing.confirm()
         if phase is Phase.GO:
             ignore_signals()  # once the job runs, no signal kills it again
 
-    links = site.link(landing.nodes, orders, repository, LocalBroker(ChunkIndex(())), gpu=landing.gpu)
-    barrier = Barrier(links.epoch, member_names(landing.nodes), orders[0].phases)
-    conductor = Conductor(barrier, links, deadlines.restore_phases(gpu=landing.gpu), site.bytes_done)
-    return conductor.lead(before, lambda _: True, deadlines.GIVE_UP)
+    links = site.open_transport(
+        landing.nodes, orders, repository, LocalBroker(ChunkIndex(())), gpu=landing.gpu
+    )
+    barrier = Barrier(links.epoch, participant_names(landing.nodes), orders[0].phases)
+    conductor = PhaseDriver(barrier, links, deadlines.restore_phases(gpu=landing.gpu), site.bytes_done)
+    return conductor.run_to_end(before, lambda _: True, deadlines.GIVE_UP)
 
 
-def _keep_start_findings(request: RestoreRequest, site: Site, report: RestoreReport) -> None:
+def _keep_start_findings(request: RestoreRequest, site: Executor, report: RestoreReport) -> None:
     found = list(request.findings) if site.in_cluster else []
     for member, facts in report.node_facts.items():
-        found += start_findings.read(facts.get("start_findings", ()), member if site.in_cluster else "")
-    report.start_findings = start_findings.to_keep(report.job, found, strict=False)
+        found += start_findings.from_record(
+            facts.get("start_findings", ()), member if site.in_cluster else ""
+        )
+    report.start_findings = start_findings.to_record(report.job, found, strict=False)
     if found and site.in_cluster and site.op:
         with suppress(OSError, CwError):  # no reason to fail a restore whose job runs
             if job := site.store.cluster.find(report.job):
-                site.store.cluster.note(job, start_findings=report.start_findings)
+                site.store.cluster.update(job, start_findings=report.start_findings)
 
 
-def _collect(landing: Landing, done: Conducted, report: RestoreReport) -> None:
+def _fill_report(landing: RestorePlacement, done: OperationResult, report: RestoreReport) -> None:
     report.incarnation = landing.incarnation
     report.phase_ends, report.phase_durations = done.times, done.durations
     report.trees = [
         {"tree": t.tree, "from": t.old_node, "to": t.node, "addresses": t.own}
         for t in (landing.placement.trees if landing.placement else ())
     ]
-    for member in member_names(landing.nodes):
+    for member in participant_names(landing.nodes):
         report.node_facts[member] = facts = done.merged(member, *RESTORE)
         report.notes += [
             f"{member}: {note}" if report.in_cluster else note for note in facts.get("notes", [])

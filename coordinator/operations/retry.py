@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from cw_snapshot.coordinator.operations.failures import CONSEQUENCES
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.failures import SECONDARY_CODES
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import Outcome
+from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -43,7 +43,7 @@ class Attempt:
 
     earlier: list[Facts] = field(default_factory=list)
     """`code` and `message` of what ended each attempt before it."""
-    conducted: Conducted | None = None
+    conducted: OperationResult | None = None
     """The attempt sets it, for what its members have reported."""
 
     @property
@@ -54,10 +54,14 @@ class Attempt:
     def transient_cause(self, error: CwError) -> CwError | None:
         """What ended it, if another attempt may succeed and every member has undone its part."""
         done = self.conducted
-        if done is None or done.silent or done.barrier.outcome not in (Outcome.ABORTED, Outcome.LOST):
+        if (
+            done is None
+            or done.silent
+            or done.barrier.outcome not in (BarrierOutcome.ABORTED, BarrierOutcome.LOST)
+        ):
             return None
         causes = [*done.errors.values(), *([done.raised] if done.raised else [])]
-        causes = [c for c in causes or [error] if not isinstance(c, CwError) or c.code not in CONSEQUENCES]
+        causes = [c for c in causes or [error] if not isinstance(c, CwError) or c.code not in SECONDARY_CODES]
         found = [cause for one in causes if (cause := _transient(one))]
         unharmed = error.exit_code in (ExitCode.ABORTED, ExitCode.LOST) and error.code != "job-ended"
         return found[0] if unharmed and found and len(found) == len(causes) else None
@@ -72,7 +76,7 @@ def _transient(error: BaseException | None) -> CwError | None:
     return None
 
 
-def retried(run: Callable[[Attempt], _T]) -> _T:
+def with_retries(run: Callable[[Attempt], _T]) -> _T:
     """Run an operation until it succeeds, fails for a lasting cause, or has had all its attempts."""
     earlier: list[Facts] = []
     while True:

@@ -9,17 +9,21 @@ from functools import cache, partial
 
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
-from cw_snapshot.coordinator.node.operations.take_errors import NotEndedError, TakeAbortedError, obstacles
-from cw_snapshot.coordinator.operations.executor import Progress, Quiet, Site
-from cw_snapshot.coordinator.operations.phase_driver import Conducted, Conductor
-from cw_snapshot.coordinator.operations.placement import member_names
+from cw_snapshot.coordinator.node.operations.take_errors import (
+    NotEndedError,
+    TakeAbortedError,
+    restore_obstacles,
+)
+from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
+from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.requests import TakeRequest
-from cw_snapshot.coordinator.operations.retry import Attempt, retried
+from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
-from cw_snapshot.coordinator.protocol.nic_choice import NicsThenCut
-from cw_snapshot.coordinator.protocol.quiesce import Cut
-from cw_snapshot.coordinator.records.jobs.local import check_identity
+from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
@@ -27,26 +31,26 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, new_snapshot_id
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import add_commit_in_time, commit_in_time
+from cw_snapshot.storage.write.safe_commit import add_commit_safely, commit_safely
 
 
-def take(request: TakeRequest, site: Site, repository: Repository, progress: Progress) -> TakeReport:
+def take(request: TakeRequest, site: Executor, repository: Repository, progress: ProgressSink) -> TakeReport:
     """Take a job. It keeps running, unless `request.stop`.
 
     :raises CwError: its exit code says what became of the job.
     """
-    check_identity("job id", request.job)
+    check_name("job id", request.job)
     if request.name is not None:
-        check_identity("snapshot name", request.name)
-    return retried(partial(_attempt, request, site, repository, progress))
+        check_name("snapshot name", request.name)
+    return with_retries(partial(_attempt, request, site, repository, progress))
 
 
 def _attempt(
-    request: TakeRequest, site: Site, repository: Repository, progress: Progress, attempt: Attempt
+    request: TakeRequest, site: Executor, repository: Repository, progress: ProgressSink, attempt: Attempt
 ) -> TakeReport:
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
     report = TakeReport(request.job, nodes=site.nodes, retries=attempt.earlier, notes=attempt.notes)
-    with site.session("take", request.job, {**site.check(request), "options": options}, progress):
+    with site.session("take", request.job, {**site.check_take(request), "options": options}, progress):
         assert site.op is not None
         try:
             _take(request, site, repository, report, attempt)
@@ -65,75 +69,75 @@ def _attempt(
     return report
 
 
-def plan_take(request: TakeRequest, site: Site) -> TakePlan:
+def plan_take(request: TakeRequest, site: Executor) -> TakePlan:
     """What a take would find and cost. Nothing is stopped."""
-    with site.session("plan", request.job, None, Quiet()):
-        conductor = _conductor(request, site, None, ChunkIndex(()))
-        done = conductor.lead(site.before, lambda _: False, deadlines.GIVE_UP)
+    with site.session("plan", request.job, None, NoProgress()):
+        conductor = _phase_driver(request, site, None, ChunkIndex(()))
+        done = conductor.run_to_end(site.before_phase, lambda _: False, deadlines.GIVE_UP)
         site.raise_take_failure(done, "")
-    facts = {member: done.merged(member, Phase.PLAN) for member in member_names(site.nodes)}
-    return TakePlan(request.job, site.findings(request.job, facts), site.tree_report)
+    facts = {member: done.merged(member, Phase.PLAN) for member in participant_names(site.nodes)}
+    return TakePlan(request.job, site.filter_findings(request.job, facts), site.tree_report)
 
 
-def _conductor(
-    request: TakeRequest, site: Site, repository: Repository | None, index: ChunkIndex, shelf: str = ""
-) -> Conductor:
+def _phase_driver(
+    request: TakeRequest, site: Executor, repository: Repository | None, index: ChunkIndex, shelf: str = ""
+) -> PhaseDriver:
     """Without a repository, the conductor runs a plan."""
     site.fit_pause_limit(request.job, site.nodes, request.pid)
-    orders = [request.order(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
+    orders = [request.node_request(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
     orders = [replace(order, shelf=shelf) for order in orders]
-    if request.gpu and site.knows_nccl(request.job):
+    if request.gpu and site.supports_nccl(request.job):
         orders = [replace(order, nccl=site.settings.nccl_timeout) for order in orders]
-    cut = NicsThenCut(Cut(*deadlines.cut_tries(site.settings.nccl_timeout)))
-    links = site.link(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
-    barrier = Barrier(links.epoch, member_names(site.nodes), orders[0].phases)
+    cut = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(site.settings.nccl_timeout)))
+    links = site.open_transport(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
+    barrier = Barrier(links.epoch, participant_names(site.nodes), orders[0].phases)
     pause = deadlines.pause(site.settings.pause_limit, stop=request.stop)
-    return Conductor(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
+    return PhaseDriver(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
 
 
 def _take(
-    request: TakeRequest, site: Site, repository: Repository, report: TakeReport, attempt: Attempt
+    request: TakeRequest, site: Executor, repository: Repository, report: TakeReport, attempt: Attempt
 ) -> None:
     site.stage("preflight")
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
-        repository.refuse_name(request.name)
+        repository.check_name_free(request.name)
     index = repository.load_index()
     caches = site.replication(repository)
     shelf = caches.shelf if caches and not caches.why_not and not request.stop else ""
-    conductor = _conductor(request, site, repository, index, shelf)
+    conductor = _phase_driver(request, site, repository, index, shelf)
     report.local, attempt.conducted = site.tree_report, conductor.result
 
     @cache
     def draft() -> Commit:
-        _collect(request, site, conductor.result, report)
-        return _draft(request, site, report, caches.before if caches else ())
+        _fill_report(request, site, conductor.result, report)
+        return _build_commit(request, site, report, caches.before if caches else ())
 
     def before(phase: Phase) -> None:
         if phase is Phase.UPLOAD:
             assert caches is not None and site.op is not None
             site.stage("replicate")
-            if caches.secure(draft(), index, report.node_facts):
+            if caches.replicate(draft(), index, report.node_facts):
                 report.recoverable_seconds = round(time.monotonic() - site.begun, 3)
                 site.op.recoverable(draft().snapshot, report.recoverable_seconds)
                 caches.drop_older()
         if phase is Phase.SHADOW:
             for lost in site.check_connections(conductor.result.facts[Phase.SKELETON], force=request.force):
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
-        site.before(phase)
+        site.before_phase(phase)
         if phase is Phase.STOP:
             report.paused_at = round(time.time(), 3)
 
-    def conclude(_done: Conducted) -> bool:
+    def conclude(_done: OperationResult) -> bool:
         if site.in_cluster:
             ignore_signals()  # all nodes have stored their part: too much to throw away
         site.stage("commit")
         report.snapshot = _commit(repository, index, draft(), as_drafted=caches is not None)
         ignore_signals()
         report.durable_seconds = round(time.monotonic() - site.begun, 3)
-        return not obstacles(report.findings)
+        return not restore_obstacles(report.findings)
 
-    done = conductor.lead(before, conclude, deadlines.undone(gpu=request.gpu))
+    done = conductor.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations
     if caches and report.snapshot:
         caches.committed()
@@ -141,11 +145,11 @@ def _take(
             report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
     site.raise_take_failure(done, report.snapshot)
     if request.stop:
-        if found := obstacles(report.findings):
+        if found := restore_obstacles(report.findings):
             raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
         if not request.restart:
-            site.keep_down(request.job)
-        left = site.end_silent(request.job, done)
+            site.mark_stopped(request.job)
+        left = site.kill_unconfirmed(request.job, done)
         report.notes += left
         report.stopped_job = not left
         if caches:
@@ -154,23 +158,25 @@ def _take(
         report.warn("clocks", remark)
 
 
-def _collect(request: TakeRequest, site: Site, done: Conducted, report: TakeReport) -> None:
+def _fill_report(request: TakeRequest, site: Executor, done: OperationResult, report: TakeReport) -> None:
     """Fill the report with what the members have reported."""
     facts = {}
-    for member in member_names(site.nodes):
+    for member in participant_names(site.nodes):
         opened, stored = done.merged(member, Phase.OPEN), done.merged(member, Phase.PAGES)
         facts[member] = {**opened, **stored, "findings": opened["findings"] + stored.get("findings", [])}
         resumed = done.merged(member, Phase.GO, Phase.RELEASE, Phase.UP)
         report.node_times[member] = resumed["times"]
         if report.local is None:  # else they are among its findings
             report.notes += [f"{member}: {note}" for note in resumed.get("notes", [])]
-    report.node_facts = site.findings(request.job, facts)
+    report.node_facts = site.filter_findings(request.job, facts)
     if not request.stop:
         report.pause_seconds = max(times["went"] for times in report.node_times.values())
 
 
-def _draft(request: TakeRequest, site: Site, report: TakeReport, before: tuple[str, ...]) -> Commit:
-    incarnation, summary = site.summary(report)
+def _build_commit(
+    request: TakeRequest, site: Executor, report: TakeReport, before: tuple[str, ...]
+) -> Commit:
+    incarnation, summary = site.commit_summary(report)
     stored, now = list(report.node_facts.values()), datetime.now(UTC)
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
@@ -190,7 +196,7 @@ def _draft(request: TakeRequest, site: Site, report: TakeReport, before: tuple[s
 
 def _commit(repository: Repository, index: ChunkIndex, draft: Commit, *, as_drafted: bool) -> str:
     """Returns the snapshot's id. Unless `as_drafted`, the repository chooses it, and the predecessors."""
-    if as_drafted and add_commit_in_time(repository, draft, index=index):
+    if as_drafted and add_commit_safely(repository, draft, index=index):
         return draft.snapshot
     fields = {name: getattr(draft, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
-    return commit_in_time(repository, index=index, nodes=draft.nodes, **fields).snapshot
+    return commit_safely(repository, index=index, nodes=draft.nodes, **fields).snapshot

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import Metric
 
-from cw_snapshot.coordinator.policy.healing.decisions import moves_left
-from cw_snapshot.coordinator.policy.healing.supervisor import Case
+from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
+from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 
-_HELP = {
+_HEALING_HELP = {
     "recoveries_total": "Tries to recover from a node loss.",
     "lost_nodes": "Nodes that the job has lost and not yet replaced.",
     "recovery_tries_left": "Tries before the runner gives up.",
@@ -22,23 +22,23 @@ _HELP = {
 }
 
 
-def families(cases: Iterable[Case]) -> Iterator[Metric]:
+def healing_families(cases: Iterable[JobSupervisor]) -> Iterator[Metric]:
     found: dict[str, Metric] = {}
     for case in cases:
         if not (case.whole or case.symptoms) and case.chart.watched is None:
             continue  # it has ended
-        for name, labels, value in _samples(case):
+        for name, labels, value in _healing_samples(case):
             family = name.removesuffix("_total")
             if name not in found:
                 found[name] = Metric(
-                    f"cw_snapshot_{family}", _HELP[name], "gauge" if family == name else "counter"
+                    f"cw_snapshot_{family}", _HEALING_HELP[name], "gauge" if family == name else "counter"
                 )
             known = {"job_id": case.job, "policy": case.rules.policy}
             found[name].add_sample(f"cw_snapshot_{name}", known | labels, value)
     yield from found.values()
 
 
-def _samples(case: Case) -> Iterator[tuple[str, dict[str, str], float]]:
+def _healing_samples(case: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
     chart, rules = case.chart, case.rules
     if rules.recover:
         for result in ("ok", "failed"):
@@ -50,7 +50,7 @@ def _samples(case: Case) -> Iterator[tuple[str, dict[str, str], float]]:
     if rules.migrate:
         for result in ("moved", "restarted", "failed"):
             yield "moves_total", {"result": result}, chart.counts.get(f"migrate:{result}", 0)
-        yield "moves_left", {}, moves_left(chart, rules.migrate, case.ticks)
+        yield "moves_left", {}, migrations_left(chart, rules.migrate, case.ticks)
     for node, sign, fatal in sorted({(s.node, s.sign, s.fatal) for s in case.symptoms}):
         yield "sick_node", {"node": node, "sign": sign, "fatal": str(fatal).lower()}, 1
     if slow := case.straggler:

@@ -16,20 +16,21 @@ from datetime import UTC, datetime
 from typing import Any
 
 from cw_snapshot.coordinator.open_repository import open_repository
-from cw_snapshot.coordinator.policy.config.model import Retention
+from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import Candidate, RetentionPolicy, Verdict, judge
-from cw_snapshot.storage.catalog.retention_candidates import candidates
+from cw_snapshot.storage.catalog.retention import RetentionCandidate, RetentionDecision, RetentionPolicy
+from cw_snapshot.storage.catalog.retention import apply_retention as judge
+from cw_snapshot.storage.catalog.retention_candidates import load_candidates
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, UnsupportedFormatError
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 
-def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Candidate]:
+def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[RetentionCandidate]:
     """The snapshots of a job as retention sees them. Leaves out any with a damaged commit: its time is
     unknown, and someone should inspect it.
 
@@ -41,18 +42,24 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Cand
         if isinstance(error, UnsupportedFormatError):
             raise error
 
-    found = candidates(repository, repository.list_snapshots(job), damaged)
+    found = load_candidates(repository, repository.list_snapshots(job), damaged)
     return [one for one in found if owner in ("", one.owner)]
 
 
-def verdicts(repository: Repository, job: str, policy: RetentionPolicy, owner: str = "") -> list[Verdict]:
+def retention_decisions(
+    repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
+) -> list[RetentionDecision]:
     """The verdict on each snapshot of a job, oldest first. Deletes nothing."""
     return judge(snapshots_of(repository, job, owner), policy, datetime.now(UTC))
 
 
-def keep(repository: Repository, job: str, policy: RetentionPolicy, owner: str = "") -> list[SnapshotRef]:
+def apply_retention(
+    repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
+) -> list[SnapshotRef]:
     """Delete the snapshots of a job that no rule keeps; returns them."""
-    gone = [verdict.ref for verdict in verdicts(repository, job, policy, owner) if not verdict.stays]
+    gone = [
+        verdict.ref for verdict in retention_decisions(repository, job, policy, owner) if not verdict.stays
+    ]
     for ref in gone:
         with suppress(SnapshotNotFoundError):  # already deleted
             repository.delete_snapshot(ref)
@@ -64,9 +71,9 @@ def main(arguments: Sequence[str]) -> int:
     try:
         settings = load_settings(os.environ, {})
         given: dict[str, Any] = json.load(sys.stdin)
-        policy = retention_policy(Retention.model_validate(given["retention"]), given["timezone"])
-        repository = audit.watch(settings, open_repository(settings))
-        gone = keep(repository, arguments[0], policy, given.get("owner", ""))
+        policy = retention_policy(RetentionConfig.model_validate(given["retention"]), given["timezone"])
+        repository = audit.audit_deletions(settings, open_repository(settings))
+        gone = apply_retention(repository, arguments[0], policy, given.get("owner", ""))
     except CwError as error:
         print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))
         return int(error.exit_code)

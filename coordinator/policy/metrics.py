@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cw_snapshot.coordinator.policy import healing_metrics
-from cw_snapshot.coordinator.policy.healing.supervisor import Case
-from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Story, Task
+from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
 
 _JOB = ("job_id", "policy")
 """Labels. Not `job`: that is Prometheus's own."""
@@ -32,11 +32,11 @@ _GAUGES = {
 }
 
 
-_ALARMING = {"verify-failed": 0, "drill-failed": 0}
+_PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
 """Exported before they occur: Prometheus sees no increase in a counter that starts at 1."""
 
 
-class Metrics:
+class PolicyMetrics:
     """The metrics of all watched jobs.
 
     :param cases: a live view of the jobs whose policy heals.
@@ -46,7 +46,7 @@ class Metrics:
     def __init__(
         self,
         textfile: Path | None = None,
-        cases: Iterable[Case] = (),
+        cases: Iterable[JobSupervisor] = (),
         recoverable: Callable[[], dict[str, float]] = dict,
     ) -> None:
         self._cases, self._recoverable = cases, recoverable
@@ -57,10 +57,10 @@ class Metrics:
         self.publish: Callable[[list[Metric]], None] = lambda _: None
         """Gets the metrics after each update."""
 
-    def update(self, memories: dict[str, JobMemory], watched: set[str]) -> None:
+    def update(self, memories: dict[str, PolicyJobState], watched: set[str]) -> None:
         """Update the results of each watched job."""
         families = [*_families({job: memories[job] for job in sorted(watched)}, self._recoverable())]
-        families += healing_metrics.families(self._cases)
+        families += healing_metrics.healing_families(self._cases)
         self._families = families
         self.publish(families)
         if self._textfile is not None:
@@ -71,7 +71,7 @@ class Metrics:
         yield from self._families
 
 
-def _families(memories: dict[str, JobMemory], recoverable: dict[str, float]) -> Iterator[Metric]:
+def _families(memories: dict[str, PolicyJobState], recoverable: dict[str, float]) -> Iterator[Metric]:
     gauges = {
         name: GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=_JOB) for name, text in _GAUGES.items()
     }
@@ -94,7 +94,7 @@ def _families(memories: dict[str, JobMemory], recoverable: dict[str, float]) -> 
         )
         takes.add_metric(labels, story.good)
         deleted.add_metric(labels, story.deleted)
-        for code, count in {**_ALARMING, **story.failed}.items():
+        for code, count in {**_PREDECLARED_FAILURES, **story.failed}.items():
             failures.add_metric((*labels, code), count)
         for phase, seconds in story.phases.items():
             phases.add_metric((*labels, phase), seconds)
@@ -102,8 +102,8 @@ def _families(memories: dict[str, JobMemory], recoverable: dict[str, float]) -> 
     yield from (takes, failures, deleted, phases)
 
 
-def _values(memory: JobMemory, story: Story) -> dict[str, float]:
-    past = memory.pasts.get(Task.TAKE)
+def _values(memory: PolicyJobState, story: JobStats) -> dict[str, float]:
+    past = memory.pasts.get(PolicyTask.TAKE)
     return {
         "safe_timestamp_seconds": story.safe_at,
         "pause_seconds": story.pauses[-1] if story.pauses else 0.0,

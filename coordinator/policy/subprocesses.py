@@ -16,25 +16,25 @@ from typing import Any
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import ExitCode
 
-OURS = (sys.executable, "-I", "-m", "cw_snapshot.cli")
+CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
 """The argv prefix of our own commands."""
 _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
 """Our container image has no nice(1)."""
-PATIENT = (sys.executable, "-I", "-S", "-c", _NICE, *OURS)
+LOW_PRIORITY_CLI_ARGV = (sys.executable, "-I", "-S", "-c", _NICE, *CLI_ARGV)
 """The same for an I/O- and CPU-heavy command, which may yield to this node's jobs."""
-_GO_AWAY = 2 * deadlines.GIVE_UP
+_KILL_DELAY = 2 * deadlines.GIVE_UP
 """After SIGTERM a take resumes its job, which may take criu a long time. Only after this delay is the take
 killed; its guard does the rest."""
-_TOLD = 2000
+_MAX_STDERR = 2000
 """How many characters of a command's error output to keep."""
-_PRINTED = 16 << 20
+_MAX_STDOUT = 16 << 20
 """How many bytes of a command's output to keep; enough for our largest document."""
-_REST = timedelta(seconds=1)
+_DRAIN_TIMEOUT = timedelta(seconds=1)
 """How long to wait for a command's last output: surviving children may keep the pipe open."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class CommandResult:
     """The result of a command."""
 
     code: int
@@ -61,12 +61,12 @@ class Ended:
         return "; ".join(lines) or f"exit status {self.code}"
 
     @property
-    def advice(self) -> str:
+    def message_with_fix(self) -> str:
         """The message with its fix."""
         return f"{self.message} Fix: {fix}" if (fix := self.document.get("fix")) else self.message
 
 
-class _Talk(asyncio.SubprocessProtocol):
+class _OutputCollector(asyncio.SubprocessProtocol):
     """Keeps the tail of a command's output, whose size is unbounded."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class _Talk(asyncio.SubprocessProtocol):
         """The command has exited and its pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        said, most = self._said[fd], _PRINTED if fd == 1 else _TOLD
+        said, most = self._said[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR
         said += data
         if len(said) > 2 * most:
             del said[:-most]
@@ -87,10 +87,10 @@ class _Talk(asyncio.SubprocessProtocol):
     def connection_lost(self, _: Exception | None) -> None:
         self.silent.set()
 
-    def ended(self, code: int, *, timed_out: bool) -> Ended:
+    def result(self, code: int, *, timed_out: bool) -> CommandResult:
         out, complaint = self._said[1], self._said[2] or self._said[1]
-        told = complaint[-_TOLD:].decode(errors="replace")
-        return Ended(code, _document(bytes(out)), told, timed_out, out.decode(errors="replace"))
+        told = complaint[-_MAX_STDERR:].decode(errors="replace")
+        return CommandResult(code, _document(bytes(out)), told, timed_out, out.decode(errors="replace"))
 
 
 async def run(
@@ -98,8 +98,8 @@ async def run(
     environment: Mapping[str, str],
     limit: timedelta,
     given: Mapping[str, Any] | None = None,
-    patience: timedelta = _GO_AWAY,
-) -> Ended:
+    patience: timedelta = _KILL_DELAY,
+) -> CommandResult:
     """Run a command to completion. If it exceeds `limit` or the call is cancelled, signal it to abort and
     wait for it to exit.
 
@@ -108,44 +108,44 @@ async def run(
     """
     try:
         process, talk = await asyncio.get_running_loop().subprocess_exec(
-            _Talk,
+            _OutputCollector,
             *words,
             env=environment,
             # A Ctrl-C in the runner's terminal is the runner's business.
             start_new_session=True,
         )
     except OSError as error:
-        return Ended(int(ExitCode.USAGE), {}, f"{words[0]}: {error.strerror}")
+        return CommandResult(int(ExitCode.USAGE), {}, f"{words[0]}: {error.strerror}")
     try:
         stdin = process.get_pipe_transport(0)
         assert isinstance(stdin, asyncio.WriteTransport)
         stdin.write(json.dumps(given or {}).encode())
         stdin.close()
-        timed_out = not await _comes(talk.exited, limit)
+        timed_out = not await _wait_for(talk.exited, limit)
         if timed_out:
-            await _end(process.get_pid(), talk, patience)
+            await _terminate(process.get_pid(), talk, patience)
         else:
-            await _comes(talk.silent, _REST)
+            await _wait_for(talk.silent, _DRAIN_TIMEOUT)
     except asyncio.CancelledError:
-        await _end(process.get_pid(), talk, patience)
+        await _terminate(process.get_pid(), talk, patience)
         raise
     finally:
         process.close()
-    return talk.ended(process.get_returncode() or 0, timed_out=timed_out)
+    return talk.result(process.get_returncode() or 0, timed_out=timed_out)
 
 
-async def _comes(event: asyncio.Event, limit: timedelta) -> bool:
+async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
     with suppress(TimeoutError):
         await asyncio.wait_for(event.wait(), limit.total_seconds())
     return event.is_set()
 
 
-async def _end(group: int, talk: _Talk, patience: timedelta) -> None:
+async def _terminate(group: int, talk: _OutputCollector, patience: timedelta) -> None:
     """Signal a command and its children to exit, and make sure that they do."""
     for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
         with suppress(ProcessLookupError):
             os.killpg(group, number)
-        if await _comes(talk.silent, limit):
+        if await _wait_for(talk.silent, limit):
             return
 
 

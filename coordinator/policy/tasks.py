@@ -18,47 +18,47 @@ from typing import Any
 
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.policy import subprocesses
-from cw_snapshot.coordinator.policy.config.model import Command, Retention
-from cw_snapshot.coordinator.policy.config.rules import Rules
-from cw_snapshot.coordinator.policy.jobs.state import Story, Task
-from cw_snapshot.coordinator.policy.schedule.due import BEFORE_THE_END, Outcome, Why
-from cw_snapshot.coordinator.policy.subprocesses import OURS, PATIENT, Ended
+from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
+from cw_snapshot.coordinator.policy.config.rules import JobRules
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
+from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.findings import Finding, label, together
+from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
 SCHEMA = "cw-snapshot/policy-event/1"
-_KEEPING = (*OURS[:-1], "cw_snapshot.coordinator.policy.keeping")
-_POST = (*OURS[:-1], "cw_snapshot.coordinator.policy.webhook")
+_RETENTION_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.keeping")
+_WEBHOOK_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
-_TRIED = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
+_SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
 """Results of a verification or drill that reflect on the snapshot. An unreachable store does not."""
-_NOT_HERE = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
-_KEEP = timedelta(minutes=30)
+_MACHINE_FAULTS = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
+_RETENTION_TIMEOUT = timedelta(minutes=30)
 """The time limit for retention: one listing, plus one deletion per expired snapshot."""
-_CHORE = timedelta(days=1)
+_MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
-_WEBHOOK = timedelta(seconds=10)
-_OTHERS = timedelta(seconds=3)
+_WEBHOOK_TIMEOUT = timedelta(seconds=10)
+_HOOK_KILL_DELAY = timedelta(seconds=3)
 """How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to go."""
-_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
+_JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
 
-Tell = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _TaskRun:
     """One task for one job."""
 
     task: str
-    """A value of :class:`Task`, or retention."""
+    """A value of :class:`PolicyTask`, or retention."""
     job: str
-    rules: Rules
+    rules: JobRules
     why: str
-    story: Story
+    story: JobStats
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
         """The event sent to hooks and webhooks."""
@@ -66,91 +66,97 @@ class _Run:
         return {"schema": SCHEMA, "event": event, **known, **more}
 
 
-class Work(ABC):
+class TaskExecutor(ABC):
     """How the runner performs due tasks."""
 
     @abstractmethod
-    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
+    async def execute(
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+    ) -> RunOutcome:
         """Perform a task for a job, record the result in its story, and log it.
 
         Raises only CancelledError, after cleanly aborting everything it started.
         """
 
 
-class RealWork(Work):
+class CommandTaskExecutor(TaskExecutor):
     """Takes, verifies and restores with our own commands.
 
     :param settings: what the commands get, with the store of the policy file.
     :param config: the configuration file that was named instead of the usual one.
     """
 
-    def __init__(self, settings: Settings, config: Path | None, tell: Tell) -> None:
+    def __init__(self, settings: Settings, config: Path | None, tell: Log) -> None:
         self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
         self._tell = tell
         self._warned: dict[str, set[str]] = {}
 
-    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
-        if task is Task.TAKE:
-            return await self._take(_Run(task.value, job, rules, why.value, story), why)
-        if task is Task.PRUNE:
+    async def execute(
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+    ) -> RunOutcome:
+        if task is PolicyTask.TAKE:
+            return await self._take(_TaskRun(task.value, job, rules, why.value, story), why)
+        if task is PolicyTask.PRUNE:
             return await self._prune(story)
-        return await self._look_after(_Run(task.value, job, rules, task.value, story))
+        return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, story))
 
-    async def command(self, words: Sequence[str], rules: Rules) -> Ended:
+    async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
         """Run one of our commands within a policy's limits."""
         environment = self._environment
         if rules.max_pause is not None:
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
         if rules.carry_size is not None:
             environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
-        return await subprocesses.run([*OURS, *words], environment, rules.timeout)
+        return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
 
-    async def hook(self, hook: Command, rules: Rules, given: Mapping[str, Any]) -> Ended:
+    async def run_hook(self, hook: HookCommand, rules: JobRules, given: Mapping[str, Any]) -> CommandResult:
         """Run a command of the policy file."""
         words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
-        return await subprocesses.run(words, self._environment, rules.hooks.deadline, given, _OTHERS)
+        return await subprocesses.run(words, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
 
-    async def announce(self, job: str, rules: Rules, event: str, why: str, more: Mapping[str, Any]) -> None:
+    async def send_event(
+        self, job: str, rules: JobRules, event: str, why: str, more: Mapping[str, Any]
+    ) -> None:
         """Send an event to the webhook, and an error to the hooks as well."""
-        run = _Run(why, job, rules, why, Story())
+        run = _TaskRun(why, job, rules, why, JobStats())
         await self._notify(run, run.event(event, **more))
         if event == "error":
             await self._on_error(run, run.event(event, **more))
 
     # -- takes -------------------------------------------------------------------------------
 
-    async def _take(self, run: _Run, why: Why) -> Outcome:
+    async def _take(self, run: _TaskRun, why: RunReason) -> RunOutcome:
         job, rules = run.job, run.rules
         if failed := await self._hooks(rules.hooks.before, run, run.event("before")):
-            return await self._failed(run, "hook-failed", failed)
-        noticed = why in BEFORE_THE_END
+            return await self._report_failure(run, "hook-failed", failed)
+        noticed = why in URGENT_REASONS
         words = ["take", job, "--json"]
         if rules.stop_on_notice if noticed else rules.stop:
             words.append("--stop")
         if rules.gpu:
             words.append("--gpu")
         begun = time.time()
-        ended = await self.command(words, rules)
+        ended = await self.run_command(words, rules)
         if ended.code < 0:  # killed, perhaps with its guard
             await asyncio.to_thread(recover_dead_operations)
         if ended.code != ExitCode.OK or not ended.document.get("snapshot"):
-            if ended.error in _GONE or ended.error == "busy":
+            if ended.error in _JOB_GONE or ended.error == "busy":
                 busy = ended.error == "busy"
                 what = "another operation is under way; trying again soon" if busy else ended.message
                 self._tell(f"{job}: {what}")
                 if rules.hooks.before:  # what these hooks started still has to be ended
                     await self._on_error(run, run.event("error", code=ended.error, message=ended.message))
-                return Outcome.BUSY if busy else Outcome.GONE
-            await self._failed(run, ended.error, ended.message)
-            return Outcome.HARMED if ended.code == ExitCode.HARMED else Outcome.FAILED
-        await self._took(run, ended.document, begun)
-        return Outcome.GOOD
+                return RunOutcome.BUSY if busy else RunOutcome.GONE
+            await self._report_failure(run, ended.error, ended.message)
+            return RunOutcome.HARMED if ended.code == ExitCode.HARMED else RunOutcome.FAILED
+        await self._after_take(run, ended.document, begun)
+        return RunOutcome.GOOD
 
-    async def _took(self, run: _Run, report: Mapping[str, Any], begun: float) -> None:
+    async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
         story, pause, pages = run.story, report.get("pause_seconds"), report.get("pages") or {}
-        story.took(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
+        story.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         phases = {
             "preflight": report.get("preflight_seconds"),
             "pause": pause,
@@ -164,81 +170,85 @@ class RealWork(Work):
         self._warn(run.job, report)
         if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
             self._tell(f"{run.job}: {failed}")
-        await self._worked(run, take=report)
+        await self._report_success(run, take=report)
         if run.rules.retention is not None:
-            await self._keep(run, run.rules.retention)
+            await self._apply_retention(run, run.rules.retention)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
         """Log the findings of a take, except kinds that the previous take also had."""
-        found = together(map(Finding.from_json, report.get("findings", [])))
+        found = merge_similar(map(Finding.from_json, report.get("findings", [])))
         for finding in found:
             if finding.code not in self._warned.get(job, ()):
                 self._tell(f"{job}: {label(finding)}: {finding}")
         self._warned[job] = {finding.code for finding in found}
 
-    async def _keep(self, run: _Run, retention: Retention) -> None:
+    async def _apply_retention(self, run: _TaskRun, retention: RetentionConfig) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
         given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
         given["owner"] = run.story.owner
-        ended = await subprocesses.run([*_KEEPING, run.job], self._environment, _KEEP, given)
+        ended = await subprocesses.run(
+            [*_RETENTION_ARGV, run.job], self._environment, _RETENTION_TIMEOUT, given
+        )
         if ended.code != ExitCode.OK:
-            await self._failed(run, ended.error, ended.message)
+            await self._report_failure(run, ended.error, ended.message)
             return
         gone = ended.document.get("deleted", [])
         run.story.deleted += len(gone)
         if gone:
             self._tell(f"{run.job}: deleted {', '.join(gone)}")
-        await self._worked(run)
+        await self._report_success(run)
 
     # -- looking after snapshots --------------------------------------------------------------
 
-    async def _look_after(self, run: _Run) -> Outcome:
+    async def _verify_or_drill(self, run: _TaskRun) -> RunOutcome:
         story, rules = run.story, run.rules
-        words = [*PATIENT, run.task, latest(run.job, story.owner), "--json"]
-        if run.task == Task.VERIFY.value:
+        words = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, story.owner), "--json"]
+        if run.task == PolicyTask.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0
             words += ["--sample", str(sample), "--seed", str(int(time.time())), "--mark"]
         elif rules.drill is not None:
             words += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
-        ended = await subprocesses.run(words, self._environment, _CHORE)
+        ended = await subprocesses.run(words, self._environment, _MAINTENANCE_TIMEOUT)
         if ended.error == "snapshot-not-found":
-            return Outcome.GOOD  # no snapshot yet; wait for the next turn
+            return RunOutcome.GOOD  # no snapshot yet; wait for the next turn
         snapshot = str(ended.document.get("snapshot", ""))
         if ended.code == ExitCode.OK:
-            if run.task == Task.VERIFY.value:
+            if run.task == PolicyTask.VERIFY.value:
                 story.verified_at = time.time()
                 if snapshot and not story.newest:  # a newer one was found damaged
                     story.newest, story.newest_at = snapshot, snapshot_time(snapshot).timestamp()
             else:
                 story.drilled_at = time.time()
             self._tell(f"{run.job}: {run.task} of {snapshot} succeeded")
-            await self._worked(run)
-            return Outcome.GOOD
+            await self._report_success(run)
+            return RunOutcome.GOOD
         message = "; ".join(ended.document.get("problems", [])) or ended.message
-        if snapshot and snapshot == story.newest and run.task == Task.VERIFY.value:
+        if snapshot and snapshot == story.newest and run.task == PolicyTask.VERIFY.value:
             story.newest, story.newest_at = "", 0.0
-        tried = ended.code in _TRIED and not ended.timed_out and ended.error not in _NOT_HERE
+        tried = ended.code in _SNAPSHOT_FAULTS and not ended.timed_out and ended.error not in _MACHINE_FAULTS
         code = f"{run.task}-failed" if tried else ended.error
-        return await self._failed(run, code, message)
+        return await self._report_failure(run, code, message)
 
-    async def _prune(self, story: Story) -> Outcome:
-        ended = await subprocesses.run([*PATIENT, "repo", "prune", "--json"], self._environment, _CHORE)
+    async def _prune(self, story: JobStats) -> RunOutcome:
+        ended = await subprocesses.run(
+            [*LOW_PRIORITY_CLI_ARGV, "repo", "prune", "--json"], self._environment, _MAINTENANCE_TIMEOUT
+        )
         if ended.code != ExitCode.OK:
             message = "; ".join(ended.document.get("problems", [])) or ended.message
-            story.failure(Task.PRUNE.value, ended.error, message)
+            story.record_failure(PolicyTask.PRUNE.value, ended.error, message)
             self._tell(f"repository: not pruned ({ended.error}): {message}")
-            return Outcome.FAILED
+            return RunOutcome.FAILED
         story.failing.clear()
         freed = ended.document.get("freed_bytes", 0)
         self._tell(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
-        return Outcome.GOOD
+        return RunOutcome.GOOD
 
     # -- telling others ----------------------------------------------------------------------
 
-    async def _failed(self, run: _Run, code: str, message: str) -> Outcome:
-        run.story.failure(run.task, code, message)
-        what = "no snapshot" if run.task == Task.TAKE.value else f"{run.task} failed"
+    async def _report_failure(self, run: _TaskRun, code: str, message: str) -> RunOutcome:
+        run.story.record_failure(run.task, code, message)
+        what = "no snapshot" if run.task == PolicyTask.TAKE.value else f"{run.task} failed"
         self._tell(f"{run.job}: {what} ({code}): {message}")
         event = run.event("error", code=code, message=message)
         await self._on_error(run, event)
@@ -246,13 +256,13 @@ class RealWork(Work):
         always = run.rules.notify is not None and run.rules.notify.always
         if (not known or always) and await self._notify(run, event) and not known:
             run.story.told.append(run.task)
-        return Outcome.FAILED
+        return RunOutcome.FAILED
 
-    async def _on_error(self, run: _Run, event: Mapping[str, Any]) -> None:
+    async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
         if failed := await self._hooks(run.rules.hooks.on_error, run, event):
             self._tell(f"{run.job}: {failed}")
 
-    async def _worked(self, run: _Run, **more: Any) -> None:
+    async def _report_success(self, run: _TaskRun, **more: Any) -> None:
         """Report recovery if the task was failing.
 
         :param more: extra fields for a take's event.
@@ -264,22 +274,24 @@ class RealWork(Work):
         elif more and run.rules.notify and run.rules.notify.always:
             await self._notify(run, run.event("after", **more))
 
-    async def _hooks(self, hooks: Sequence[Command], run: _Run, event: Mapping[str, Any]) -> str:
+    async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:
         """Run hooks in order; returns the error of the first that fails."""
         deadline = run.rules.hooks.deadline
         for hook in hooks:
-            ended = await self.hook(hook, run.rules, event)
+            ended = await self.run_hook(hook, run.rules, event)
             if ended.timed_out or ended.code:
                 how = f"took longer than {deadline}" if ended.timed_out else ended.message
                 return f"hook {hook!r} failed: {how}"
         return ""
 
-    async def _notify(self, run: _Run, event: Mapping[str, Any]) -> bool:
+    async def _notify(self, run: _TaskRun, event: Mapping[str, Any]) -> bool:
         """Notify the webhook; returns whether that worked."""
         if run.rules.notify is None:
             return False
         given = {"url": run.rules.notify.webhook, "event": event}
-        ended = await subprocesses.run(_POST, self._environment, _WEBHOOK, given, _OTHERS)
+        ended = await subprocesses.run(
+            _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, given, _HOOK_KILL_DELAY
+        )
         if ended.timed_out or ended.code:
             how = "it did not answer" if ended.timed_out else ended.message
             self._tell(f"{run.job}: the webhook was not notified: {how}")

@@ -15,20 +15,20 @@ from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from cw_snapshot.coordinator.policy.jobs.isolation import failing_alone
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.schedule import due
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Due, Outcome, Past, Watched, Why
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import DueRun, LastRun, RunOutcome, RunReason, ScheduledJob
 
-_SET = 1.0
+_CLOCK_JUMP_SECONDS = 1.0
 """Seconds by which the two clocks drift apart before one counts as having been set."""
 
 
-class Start(NamedTuple):
+class StartedRun(NamedTuple):
     """A run to start now."""
 
     job: str
-    why: Why
+    why: RunReason
     late: float
     """Seconds since it was due."""
 
@@ -41,26 +41,26 @@ class Timetable:
 
     def __init__(self, parallel: int) -> None:
         self.parallel = parallel
-        self.jobs: dict[str, Watched] = {}
-        self.pasts: dict[str, Past] = {}
+        self.jobs: dict[str, ScheduledJob] = {}
+        self.pasts: dict[str, LastRun] = {}
         """For watched jobs and runs in progress."""
-        self.running: dict[str, Start] = {}
-        self._heap: list[tuple[float, int, str, Why]] = []
+        self.running: dict[str, StartedRun] = {}
+        self._heap: list[tuple[float, int, str, RunReason]] = []
         """Ticks, number, job. Stale entries stay until they reach the top."""
         self._count = 0
         self._true: dict[str, int] = {}
         """The number of each job's current entry."""
-        self._urgent: dict[str, Due] = {}
+        self._urgent: dict[str, DueRun] = {}
         """Runs before a node is preempted."""
         self._first_try: dict[str, float] = {}
         """Ticks at which each job's last run began, not counting its retries after a notice."""
         self._offset: float | None = None
 
-    def watch(
+    def set_jobs(
         self,
-        jobs: Mapping[str, Watched],
-        pasts: Mapping[str, Past],
-        now: Now,
+        jobs: Mapping[str, ScheduledJob],
+        pasts: Mapping[str, LastRun],
+        now: Instant,
         tell: Callable[[str], None] = print,
     ) -> None:
         """Replace the set of watched jobs. Runs in progress are unaffected.
@@ -68,32 +68,32 @@ class Timetable:
         :param pasts: the history of newly watched jobs.
         :param tell: gets the error of a job that can't be planned, and is therefore not watched.
         """
-        self._notice_clock(now)
+        self._detect_clock_change(now)
         known, self.jobs = self.jobs, dict(jobs)
         gone = known.keys() - jobs.keys()
         for job, watched in jobs.items():
             if known.get(job) == watched:
                 continue
             gone.add(job)
-            with failing_alone(job, tell):
+            with isolate_job_errors(job, tell):
                 past = self.pasts.get(job) or pasts.get(job)
                 if past is None or past.incarnation != watched.incarnation:
-                    past = Past.first(watched, now)
+                    past = LastRun.initial(watched, now)
                 elif job not in known:
-                    past = due.clock_set(watched, past, now)
+                    past = due.after_clock_change(watched, past, now)
                 self.pasts[job] = past
-                self._plan(job, now)
+                self._schedule(job, now)
                 gone.remove(job)
         for job in gone:
-            self._forget(job)
+            self._unschedule(job)
             self.jobs.pop(job, None)
             self._first_try.pop(job, None)
             if job not in self.running:
                 self.pasts.pop(job, None)
 
-    def start_due(self, now: Now) -> list[Start]:
+    def start_due(self, now: Instant) -> list[StartedRun]:
         """The runs to start now, most overdue first."""
-        self._notice_clock(now)
+        self._detect_clock_change(now)
         started = []
         for job, found in [*self._urgent.items()]:
             if found.ticks <= now.ticks:
@@ -106,17 +106,17 @@ class Timetable:
             started.append(self._begin(job, why, ticks, now))
         return started
 
-    def _begin(self, job: str, why: Why, ticks: float, now: Now) -> Start:
-        self._forget(job)
-        if not self.pasts[job].tries or why is not Why.NOTICE:
+    def _begin(self, job: str, why: RunReason, ticks: float, now: Instant) -> StartedRun:
+        self._unschedule(job)
+        if not self.pasts[job].tries or why is not RunReason.NOTICE:
             self._first_try[job] = now.ticks
-        self.pasts[job] = due.begin(self.jobs[job], self.pasts[job], why, now)
-        self.running[job] = Start(job, why, now.ticks - ticks)
+        self.pasts[job] = due.begin_run(self.jobs[job], self.pasts[job], why, now)
+        self.running[job] = StartedRun(job, why, now.ticks - ticks)
         return self.running[job]
 
-    def ended(self, job: str, outcome: Outcome, now: Now) -> None:
+    def finish_run(self, job: str, outcome: RunOutcome, now: Instant) -> None:
         """The run of a job has ended."""
-        self._notice_clock(now)
+        self._detect_clock_change(now)
         start = self.running.pop(job)
         if job not in self.jobs:
             del self.pasts[job]
@@ -124,22 +124,22 @@ class Timetable:
         past = self.pasts[job]
         if past.begun is not None:  # otherwise the job was restored, and this run was of its old incarnation
             urgent_for = now.ticks - self._first_try.setdefault(job, now.ticks)
-            self.pasts[job] = due.end(self.jobs[job], past, start.why, outcome, now, urgent_for)
-        self._plan(job, now)
+            self.pasts[job] = due.end_run(self.jobs[job], past, start.why, outcome, now, urgent_for)
+        self._schedule(job, now)
 
-    def notice(self, now: Now) -> list[str]:
+    def notice(self, now: Instant) -> list[str]:
         """This node will be preempted: every job whose policy says so is taken at once."""
         told = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
         for job in told:
-            self.hurry(job, now)
+            self.take_now(job, now)
         return told
 
-    def hurry(self, job: str, now: Now) -> None:
+    def take_now(self, job: str, now: Instant) -> None:
         """Take a watched job at once."""
         self.pasts[job] = self.pasts[job]._replace(noticed=True, retry=None, tries=0)
-        self._plan(job, now)
+        self._schedule(job, now)
 
-    def wakes(self) -> float | None:
+    def next_wakeup(self) -> float | None:
         """Ticks at which :meth:`start_due` has an answer; None: not before something else happens."""
         times = [found.ticks for found in self._urgent.values()]
         if len(self.running) < self.parallel and (ticks := self._next()) is not None:
@@ -155,32 +155,32 @@ class Timetable:
             heappop(self._heap)
         return None
 
-    def _forget(self, job: str) -> None:
+    def _unschedule(self, job: str) -> None:
         self._true.pop(job, None)
         self._urgent.pop(job, None)
 
-    def _plan(self, job: str, now: Now) -> None:
-        self._forget(job)
+    def _schedule(self, job: str, now: Instant) -> None:
+        self._unschedule(job)
         if job in self.running:
             return
-        urgent = due.urgent(self.jobs[job], self.pasts[job], now)
+        urgent = due.urgent_run(self.jobs[job], self.pasts[job], now)
         if urgent is not None:
             self._urgent[job] = urgent
-        found = due.due(self.jobs[job], self.pasts[job], now)
+        found = due.next_run(self.jobs[job], self.pasts[job], now)
         if found is None or found == urgent:
             return
         self._count += 1
         self._true[job] = self._count
         heappush(self._heap, (found.ticks, self._count, job, found.why))
 
-    def _notice_clock(self, now: Now) -> None:
+    def _detect_clock_change(self, now: Instant) -> None:
         offset = now.wall - now.ticks
-        if self._offset is not None and abs(offset - self._offset) < _SET:
+        if self._offset is not None and abs(offset - self._offset) < _CLOCK_JUMP_SECONDS:
             return
         first, self._offset = self._offset is None, offset
         if first:
             return
         self._heap.clear()
         for job, watched in self.jobs.items():
-            self.pasts[job] = due.clock_set(watched, self.pasts[job], now)
-            self._plan(job, now)
+            self.pasts[job] = due.after_clock_change(watched, self.pasts[job], now)
+            self._schedule(job, now)

@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
-MOST_CLIENTS = 256
+MAX_CLIENTS = 256
 """Untrusted connections of one port, each with a thread; at most an eighth of the process's descriptors."""
 HANDSHAKE = timedelta(seconds=10)
 """The time in which a client must prove who it is."""
-_SLOW = 0.25
+_DISPLACE_AFTER_SECONDS = 0.25
 """Seconds before a client can be displaced: in a burst of real clients, the later ones wait instead."""
-_LOOK = 0.05
+_POLL_SECONDS = 0.05
 """Seconds between looks at the deadlines, and between tries while descriptors or threads have run out."""
 
 
@@ -40,7 +40,7 @@ class Acceptor:
         self, listener: socket.socket, serve: Callable[[socket.socket], None], limit: timedelta
     ) -> None:
         self._listener, self._serve, self._limit = listener, serve, limit.total_seconds()
-        self._most = min(MOST_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+        self._most = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}
         """The address of each client that has a place."""
@@ -64,11 +64,11 @@ class Acceptor:
             self._listener.setblocking(False)
             arrivals.register(self._listener, select.POLLIN)
             while time.monotonic() < end:
-                arrived = arrivals.poll(None if limit is None and not self._hosts else _LOOK * 1e3)
-                self._cut_older(self._limit)
+                arrived = arrivals.poll(None if limit is None and not self._hosts else _POLL_SECONDS * 1e3)
+                self._disconnect_older(self._limit)
                 if arrived and (arrived[0][1] != select.POLLIN or self._make_room()):
                     self._accept()
-        self._cut_older(0.0)
+        self._disconnect_older(0.0)
 
     def trust(self, link: socket.socket) -> None:
         """The client has proved who it is: it has no deadline any more, and the caller closes `link`.
@@ -81,7 +81,7 @@ class Acceptor:
             self._changed.notify()
 
     @contextmanager
-    def working_for(self, link: socket.socket) -> Iterator[None]:
+    def deadline_suspended(self, link: socket.socket) -> Iterator[None]:
         """The client waits for us, and is not cut off meanwhile. Afterwards its time begins anew.
 
         :raises TimeoutError: it was cut off just before.
@@ -96,16 +96,16 @@ class Acceptor:
         if self._since.pop(link, None) is None:
             raise TimeoutError
 
-    def _cut(self, link: socket.socket) -> None:
+    def _disconnect(self, link: socket.socket) -> None:
         del self._since[link]
         with suppress(OSError):
             link.shutdown(socket.SHUT_RDWR)  # wakes its thread
 
-    def _cut_older(self, seconds: float) -> None:
+    def _disconnect_older(self, seconds: float) -> None:
         with self._changed:
             latest = time.monotonic() - seconds
             for link in [link for link, since in self._since.items() if since <= latest]:
-                self._cut(link)
+                self._disconnect(link)
 
     def _make_room(self) -> bool:
         """Whether a place is free. If none is, the address with the most clients loses its oldest."""
@@ -113,9 +113,9 @@ class Acceptor:
             if len(self._hosts) >= self._most and self._since:
                 counts = Counter(self._hosts.values())
                 oldest = max(self._since, key=lambda link: counts[self._hosts[link]])
-                if time.monotonic() - self._since[oldest] >= _SLOW:
-                    self._cut(oldest)
-            return self._changed.wait_for(lambda: len(self._hosts) < self._most, _LOOK)
+                if time.monotonic() - self._since[oldest] >= _DISPLACE_AFTER_SECONDS:
+                    self._disconnect(oldest)
+            return self._changed.wait_for(lambda: len(self._hosts) < self._most, _POLL_SECONDS)
 
     def _accept(self) -> None:
         try:
@@ -123,17 +123,17 @@ class Acceptor:
         except OSError as error:
             if error.errno in (errno.EINVAL, errno.EBADF):
                 raise
-            time.sleep(_LOOK)
+            time.sleep(_POLL_SECONDS)
             return
         with self._changed:
             self._hosts[link], self._since[link] = peer[0], time.monotonic()
         try:
-            threading.Thread(target=self._attend, args=[link], daemon=True).start()
+            threading.Thread(target=self._serve_client, args=[link], daemon=True).start()
         except RuntimeError:  # out of threads
             self._release(link)
-            time.sleep(_LOOK)
+            time.sleep(_POLL_SECONDS)
 
-    def _attend(self, link: socket.socket) -> None:
+    def _serve_client(self, link: socket.socket) -> None:
         try:
             with suppress(OSError):
                 self._serve(link)

@@ -1,7 +1,8 @@
 """The barrier: when the nodes of a job may take the next step together. Pure.
 
-Two state machines that only exchange messages: one :class:`Barrier` in the coordinator, one :class:`Member`
-on each node. The caller delivers the messages, performs the members' phases and reports timeouts. Messages
+Two state machines that only exchange messages: one :class:`Barrier` in the coordinator, one
+:class:`BarrierParticipant` on each node. The caller delivers the messages, performs the members' phases and
+    reports timeouts. Messages
 may be lost, late, duplicated or reordered, and every party may die.
 
     take      OPEN   STOP      SKELETON  SHADOW  | GO  PAGES
@@ -76,9 +77,9 @@ TAKE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO, Phase.PA
 GPU_TAKE = (Phase.PLAN, Phase.LOCK, Phase.HOLD, *TAKE[:-1], Phase.RELEASE, Phase.PAGES)
 NCCL_TAKE = (Phase.PLAN, Phase.CUT, Phase.DOWN, *GPU_TAKE[1:-1], Phase.UP, Phase.PAGES)
 RESTORE = (Phase.PLAN, Phase.FETCH, Phase.SKELETON, Phase.PAGES, Phase.GO, Phase.COMPLETE)
-MOVE_PLAN = (Phase.PLAN, Phase.AHEAD)
-MOVE = (
-    *(*MOVE_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
+MIGRATION_PLAN = (Phase.PLAN, Phase.AHEAD)
+MIGRATION = (
+    *(*MIGRATION_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
     *(Phase.WENT, Phase.SWITCH, Phase.GO, Phase.COMPLETE),
 )
 ENDINGS = (Phase.ABORT, Phase.SETTLE)
@@ -86,7 +87,7 @@ PLAN_ONLY = (Phase.PLAN,)
 """What a take would find, or a restore do; nothing is changed."""
 
 
-class Outcome(StrEnum):
+class BarrierOutcome(StrEnum):
     """How an operation ended for the coordinator."""
 
     DONE = "done"
@@ -100,7 +101,7 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class PhaseCommand:
     """From the coordinator to a node."""
 
     epoch: int
@@ -128,7 +129,7 @@ class Barrier:
     def __init__(self, epoch: int, nodes: Iterable[str], phases: Sequence[Phase]) -> None:
         self.epoch = epoch
         self.nodes = frozenset(nodes)
-        self.outcome: Outcome | None = None
+        self.outcome: BarrierOutcome | None = None
         self.why: list[str] = []
         """What ended it, node by node."""
         self._phases = tuple(phases)
@@ -161,7 +162,7 @@ class Barrier:
         if self._yes != self.nodes:
             return None
         if self._at + 1 == len(self._phases):
-            self.outcome = Outcome.DONE
+            self.outcome = BarrierOutcome.DONE
             return None
         self._at += 1
         self._yes.clear()
@@ -173,25 +174,25 @@ class Barrier:
             return None
         self.why.append(why)
         if Phase.WENT in self._phases[: self._at + 1]:
-            self.outcome = Outcome.IN_DOUBT
+            self.outcome = BarrierOutcome.IN_DOUBT
             return Phase.SETTLE
         gone = Phase.GO in self._phases[: self._at + 1]
-        self.outcome = Outcome.LOST if gone else Outcome.ABORTED
+        self.outcome = BarrierOutcome.LOST if gone else BarrierOutcome.ABORTED
         return Phase.ABORT
 
 
 @dataclass(frozen=True, slots=True)
-class Do:
-    """Tells the node to run a phase, then call :meth:`Member.done`. ABORT means undo everything, SETTLE
-    means learn the verdict and obey it."""
+class RunPhase:
+    """Tells the node to run a phase, then call :meth:`BarrierParticipant.done`. ABORT means undo everything,
+    SETTLE means learn the verdict and obey it."""
 
     phase: Phase
 
 
-Reaction = Do | Vote
+Reaction = RunPhase | Vote
 
 
-class Member:
+class BarrierParticipant:
     """A node's side of one operation.
 
     Every method returns what is to be done now: at most one phase, or a vote to be sent.
@@ -207,14 +208,14 @@ class Member:
         """Why it ended before all was done; empty when it did not."""
         self._next = 0
         self._busy = False
-        self._ending = Do(Phase.ABORT)
+        self._ending = RunPhase(Phase.ABORT)
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
         """Phases that succeeded."""
         return self._phases[: self._next]
 
-    def command(self, command: Command) -> Reaction | None:
+    def command(self, command: PhaseCommand) -> Reaction | None:
         """Handle a command. Repeats are answered again, and other epochs are refused. Early commands are
         dropped: the coordinator never sends one before the last was answered."""
         if command.epoch != self.epoch:
@@ -228,7 +229,7 @@ class Member:
         if self.over or self._busy or command.phase is not self._phases[self._next]:
             return None
         self._busy = True
-        return Do(command.phase)
+        return RunPhase(command.phase)
 
     def done(self, phase: Phase, why_not: str = "") -> Sequence[Reaction]:
         """Record the result of a phase.
@@ -246,14 +247,14 @@ class Member:
         self.over = self._next == len(self._phases)
         return (Vote(self.epoch, self.node, phase, True),)
 
-    def alone(self, why: str) -> Reaction | None:
+    def lose_coordinator(self, why: str) -> Reaction | None:
         """The deadline of this node has passed, or the coordinator can't be reached any more."""
         return self._end(why)
 
-    def _end(self, why: str, *, aborted: bool = False) -> Do | None:
+    def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:
         if self.over:
             return None
         self.over, self.why = True, why
         if Phase.YIELD in self.done_phases and not aborted:
-            self._ending = Do(Phase.SETTLE)
+            self._ending = RunPhase(Phase.SETTLE)
         return None if self._busy else self._ending

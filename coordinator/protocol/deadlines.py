@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.snapshot.timing import UNLOCK, Limits, RestoreLimits
+from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, RestoreLimits, TakeLimits
 
 _SECOND = timedelta(seconds=1)
 
@@ -37,17 +37,17 @@ NCCL_LEASE = 10 * _SECOND
 NCCL_WATCHDOG = 0.2 * _SECOND
 """Between DOWN and LOCK. torch's watchdog polls every 100 ms, and checks a call's age before it sees that the
 call is complete (ProcessGroupNCCL.cpp)."""
-THAWED = 0.3 * _SECOND
+QUIESCE_RETRY = 0.3 * _SECOND
 """Between two tries of a cut."""
 DIAL = 10 * _SECOND
 """For a destination to reach its source."""
-VERDICT_TRY = 0.2 * _SECOND
+OUTCOME_RETRY = 0.2 * _SECOND
 """A node that waits for the verdict of a move asks this often."""
 DISCARD = 120 * _SECOND
 """For a source's memory to be freed."""
 STANDBY = 10 * _SECOND
 """For a cw-standby to send or accept a message."""
-LOOK = _SECOND / 20
+POLL = _SECOND / 20
 """How often to look for a change that a job is waiting for."""
 SILENCE = 2 * _SECOND
 """A node that takes longer to say what it runs is silent. That alone never makes it dead."""
@@ -66,7 +66,7 @@ FIRST_STEP = 60 * _SECOND
 
 
 @dataclass(frozen=True, slots=True)
-class JobSize:
+class DeadlineInputs:
     """What the limits depend on."""
 
     processes: int
@@ -75,8 +75,8 @@ class JobSize:
 
 
 def take_limits(
-    size: JobSize, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
-) -> Limits:
+    size: DeadlineInputs, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
+) -> TakeLimits:
     """Limits of a take. With `stop` the job ends anyway and no pause is too long for it.
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
@@ -85,7 +85,7 @@ def take_limits(
     shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
     if not stop:
         skeleton, shadow = min(skeleton, max_pause), min(shadow, max_pause)
-    return Limits(
+    return TakeLimits(
         open=OPEN,
         stop=STOP_TRY,
         stop_tries=STOP_TRIES,
@@ -103,7 +103,7 @@ def collapse_limit(candidate_bytes: int) -> timedelta:
     return 5 * _SECOND + 5 * _SECOND * candidate_bytes / (1 << 30)
 
 
-def restore_limits(size: JobSize) -> RestoreLimits:
+def restore_limits(size: DeadlineInputs) -> RestoreLimits:
     """Limits of a restore."""
     skeleton = 30 * _SECOND + _SECOND * size.processes / 20 + _CONNECTION * size.connections
     return RestoreLimits(skeleton=skeleton, go=GO)
@@ -141,7 +141,7 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
     }
 
 
-def undone(*, gpu: bool) -> timedelta:
+def undo_limit(*, gpu: bool) -> timedelta:
     """How long nodes may take to report their trees' state after an aborted take. A copy of GPU memory to the
     host must finish before it is copied back."""
     return GIVE_UP + 2 * GPU if gpu else GIVE_UP
@@ -160,11 +160,11 @@ def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
         Phase.SKELETON: HOLD,
         Phase.PAGES: PAGES,
         Phase.GO: 2 * GO + NETWORK + (GPU if gpu else timedelta()),
-        Phase.COMPLETE: GO + NETWORK + (UNLOCK + GPU if gpu else timedelta()),
+        Phase.COMPLETE: GO + NETWORK + (GPU_UNLOCK_LIMIT + GPU if gpu else timedelta()),
     }
 
 
-def move_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
+def migration_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
     """How long the coordinator waits for the votes of each phase of a move. In the pause, the nodes' own
     deadlines come first."""
     paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
@@ -172,7 +172,7 @@ def move_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
     return running | dict.fromkeys(paused, max_pause + NETWORK)
 
 
-def cut_tries(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
+def quiesce_limits(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
     """How long ranks may stand still in the first try of a cut, and how long any try may last."""
     return nccl_timeout / 30, nccl_timeout
 
@@ -198,6 +198,6 @@ def nccl_resumed(up: timedelta) -> timedelta:
     return 2 * up + GO
 
 
-def next_gathering(waited: float) -> float:
+def container_poll_seconds(waited: float) -> float:
     """Seconds until all nodes are asked again for a job's containers, after `waited` seconds."""
     return min(max(waited / 10, 0.2), 5.0)

@@ -31,7 +31,7 @@ _OPTIONS = (
 )
 
 
-class SealedConnection:
+class EncryptedConnection:
     """Each direction of each connection has its own AES-256-GCM key, and frames are numbered: a frame that
     is changed, replayed, reflected or out of order is rejected. For one thread at a time.
 

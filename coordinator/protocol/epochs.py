@@ -7,10 +7,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.coordinator.state import make_private, read_json, write_json
+from cw_snapshot.coordinator.state import make_private_dir, read_json, write_json
 from cw_snapshot.errors import CwError
 
-_KEPT = 256
+_MAX_JOBS = 256
 _FORGOTTEN = "*"
 """The key of the newest epoch that was dropped. It stands for every job without a key."""
 
@@ -49,20 +49,20 @@ class Epochs:
             known = read_json(self._path) or {}
             if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):
                 return False
-            make_private(self._path.parent)
+            make_private_dir(self._path.parent)
             write_json(self._path, _newest({**known, job: epoch}))
             return True
 
-    def shorten(self) -> None:
+    def trim(self) -> None:
         """Older releases kept every job."""
         with self._lock, suppress(OSError, CwError):
-            if len(known := read_json(self._path) or {}) > _KEPT + 1:
+            if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))
 
 
 def _newest(known: dict[str, int]) -> dict[str, int]:
     jobs = sorted(known.keys() - {_FORGOTTEN}, key=known.__getitem__)
-    if len(jobs) <= _KEPT:
+    if len(jobs) <= _MAX_JOBS:
         return known
-    forgotten = max(known.get(_FORGOTTEN, 0), known[jobs[-_KEPT - 1]])
-    return {_FORGOTTEN: forgotten, **{job: known[job] for job in jobs[-_KEPT:]}}
+    forgotten = max(known.get(_FORGOTTEN, 0), known[jobs[-_MAX_JOBS - 1]])
+    return {_FORGOTTEN: forgotten, **{job: known[job] for job in jobs[-_MAX_JOBS:]}}

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 ASK, GRANT = b"cw-lease-1?", b"cw-lease-1!"
-MOST_BYTES = 1200
+MAX_BYTES = 1200
 _SIGNATURE_BYTES = 32
 
 
@@ -35,7 +35,7 @@ class Renewal(NamedTuple):
         return text + hmac.digest(bytes.fromhex(key), text, "sha256")
 
 
-def checked(datagram: bytes, kind: bytes, key_of: Callable[[str], str | None]) -> Renewal | None:
+def verify_renewal(datagram: bytes, kind: bytes, key_of: Callable[[str], str | None]) -> Renewal | None:
     """None for anything but a properly signed datagram of that kind.
 
     :param key_of: the key of a job's lease. Gets untrusted names.

@@ -1,7 +1,7 @@
 """The decisions of a lease's guards and witnesses. Times are seconds on the deciding machine's own clock.
 
 Invariant: once a majority of a lease's witnesses has stopped renewing it, none of its guarded trees lives
-longer than the largest :meth:`Book.left` that they report.
+longer than the largest :meth:`LeaseState.seconds_left` that they report.
 
 A guard's deadline is one term after it *sent* a request that a majority granted. Two majorities share a
 witness. That one counts from when it *received* the request, or from its own restart; both are later.
@@ -19,9 +19,9 @@ from dataclasses import dataclass, field, replace
 SHORTEST_TERM, LONGEST_TERM = 2.0, 3600.0
 DRIFT = 1.01
 """How much faster one clock may run than another. NTP slews by at most 0.05 % (adjtimex(2))."""
-DYING = 0.25
+KILL_SECONDS = 0.25
 """For the kernel to pass SIGKILL from the guard to cw-init and on to the tree."""
-_KEPT = 4
+_MAX_LEASES = 4
 
 
 def majority(witnesses: Collection[str]) -> int:
@@ -55,7 +55,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class LeaseHolder:
     """A guard, as a witness knows it. A tree has two while it moves."""
 
     serial: int
@@ -66,11 +66,11 @@ class Holder:
 
 def remaining(term: float, silence: float) -> float:
     """How long a tree may still live after so many seconds without a grant."""
-    return max(0.0, term * DRIFT + DYING - silence)
+    return max(0.0, term * DRIFT + KILL_SECONDS - silence)
 
 
 @dataclass(frozen=True, slots=True)
-class Book:
+class LeaseState:
     """What a witness keeps of a job. A changed book must be durable before the witness answers.
 
     `silence` is the time since each guard's last grant, or since the witness started if that is shorter.
@@ -78,13 +78,13 @@ class Book:
 
     leases: tuple[Lease, ...] = ()
     """Oldest first."""
-    holders: Mapping[str, Holder] = field(default_factory=dict)
+    holders: Mapping[str, LeaseHolder] = field(default_factory=dict)
     fenced: int = 0
     """No lease up to this serial is renewed."""
     void: bool = False
     """The job has since begun again without a lease, so these prove nothing about it."""
 
-    def left(self, silence: Mapping[str, float]) -> dict[str, float]:
+    def seconds_left(self, silence: Mapping[str, float]) -> dict[str, float]:
         return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
 
     @property
@@ -92,7 +92,7 @@ class Book:
         """The lease that is renewed."""
         return self.leases[-1] if self.leases and self.leases[-1].serial > self.fenced else None
 
-    def admit(self, lease: Lease, gone: Collection[str], silence: Mapping[str, float]) -> Book | None:
+    def admit(self, lease: Lease, gone: Collection[str], silence: Mapping[str, float]) -> LeaseState | None:
         """Make a lease the current one; None if that is refused.
 
         :param gone: guards whose trees are known to have ended.
@@ -103,21 +103,21 @@ class Book:
             )
         if lease.serial <= max([self.fenced, *(known.serial for known in self.leases)]):
             return None
-        if any(left and guard not in gone for guard, left in self.left(silence).items()):
+        if any(left and guard not in gone for guard, left in self.seconds_left(silence).items()):
             return None
-        return Book((lease,) if self.void else (*self.leases, lease)[-_KEPT:], {}, self.fenced)
+        return LeaseState((lease,) if self.void else (*self.leases, lease)[-_MAX_LEASES:], {}, self.fenced)
 
-    def grant(self, serial: int, guard: str, tree: int, node: str) -> Book | None:
+    def grant(self, serial: int, guard: str, tree: int, node: str) -> LeaseState | None:
         """Renew; None if that is refused."""
         if (lease := self.current) is None or lease.serial != serial:
             return None
         if guard in self.holders:
             return self
-        return replace(self, holders={**self.holders, guard: Holder(serial, tree, node, lease.term)})
+        return replace(self, holders={**self.holders, guard: LeaseHolder(serial, tree, node, lease.term)})
 
-    def fence(self, serial: int) -> Book:
+    def fence(self, serial: int) -> LeaseState:
         return replace(self, fenced=max(self.fenced, serial))
 
-    def withdraw(self, serial: int) -> Book:
+    def withdraw(self, serial: int) -> LeaseState:
         """Forget the lease of a failed operation. Its guards still stand in the way of the next one."""
         return replace(self, leases=tuple(lease for lease in self.leases if lease.serial != serial))

@@ -16,11 +16,11 @@ from enum import StrEnum
 from typing import Any
 
 _VERSION = b"cw-verdict-1"
-MOST_BYTES = 256
+MAX_BYTES = 256
 _HELLO, _HERE, _SETTLE = "hello", "here", "settle"
 
 
-class Verdict(StrEnum):
+class MigrationOutcome(StrEnum):
     """Which copy of the moving trees lives."""
 
     WENT = "went"
@@ -30,7 +30,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Decider:
+class DecidingNode:
     """The node that keeps a move's verdict."""
 
     node: str
@@ -39,14 +39,14 @@ class Decider:
     key: str
     """In hex."""
 
-    def answers(self, operation: str, limit: timedelta) -> bool:
+    def is_reachable(self, operation: str, limit: timedelta) -> bool:
         """Whether questions get through. Decides nothing."""
         return self._ask(operation, _HELLO, limit) == _HERE
 
-    def verdict(self, operation: str, limit: timedelta) -> Verdict | None:
+    def ask_outcome(self, operation: str, limit: timedelta) -> MigrationOutcome | None:
         """The verdict, which becomes ENDED if there was none yet. None if there is no answer."""
         word = self._ask(operation, _SETTLE, limit)
-        return Verdict(word) if word in tuple(Verdict) else None
+        return MigrationOutcome(word) if word in tuple(MigrationOutcome) else None
 
     def _ask(self, operation: str, word: str, limit: timedelta) -> str:
         with suppress(OSError, ValueError):
@@ -54,7 +54,7 @@ class Decider:
             with link:
                 link.settimeout(limit.total_seconds())
                 link.sendto(_signed(self.key, operation, word), address)
-                return _checked(link.recv(MOST_BYTES), {operation: self.key}.get)[2]
+                return _verify(link.recv(MAX_BYTES), {operation: self.key}.get)[2]
         return ""
 
 
@@ -66,8 +66,8 @@ def datagram_socket(address: str) -> tuple[socket.socket, Any]:
     return socket.socket(family, socket.SOCK_DGRAM), resolved
 
 
-def answer(
-    question: bytes, key_of: Callable[[str], str | None], settle: Callable[[str], Verdict]
+def answer_datagram(
+    question: bytes, key_of: Callable[[str], str | None], settle: Callable[[str], MigrationOutcome]
 ) -> bytes | None:
     """The answer to a datagram; None for anything but a properly signed question.
 
@@ -75,7 +75,7 @@ def answer(
     :param settle: returns an operation's verdict, which it sets to ENDED if there is none.
     """
     try:
-        key, operation, word = _checked(question, key_of)
+        key, operation, word = _verify(question, key_of)
     except ValueError:
         return None
     if word not in (_HELLO, _SETTLE):
@@ -88,7 +88,7 @@ def _signed(key: str, operation: str, word: str) -> bytes:
     return text + b" " + hmac.digest(bytes.fromhex(key), text, "sha256").hex().encode()
 
 
-def _checked(datagram: bytes, key_of: Callable[[str], str | None]) -> tuple[str, str, str]:
+def _verify(datagram: bytes, key_of: Callable[[str], str | None]) -> tuple[str, str, str]:
     _, operation, word, _ = datagram.decode("ascii").split(" ")
     key = key_of(operation)
     if key is None or not hmac.compare_digest(datagram, _signed(key, operation, word)):

@@ -14,14 +14,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
 from cw_snapshot.coordinator.protocol.transport import Facts
 
-USUAL = ""
+DEFAULT_NIC = ""
 """In place of a NIC's name: the address that NCCL has chosen."""
-NOT_YET = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
+BUSY_REPORT = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
 """Part of a node's first question. An older coordinator reads only this, and so answers with a target."""
-_SHOWN = 8
+_MAX_REASONS = 8
 
 
 class NicStep(StrEnum):
@@ -33,7 +33,7 @@ class NicStep(StrEnum):
 
 
 @dataclass(slots=True)
-class _Site:
+class _RankGroup:
     member: str
     comms: Sequence[str]
     told: Facts | None
@@ -41,29 +41,29 @@ class _Site:
     whose agent is too old."""
     asked: Facts = field(default_factory=dict)
     reached: Sequence[str] = ()
-    nic: str = USUAL
+    nic: str = DEFAULT_NIC
 
 
 @dataclass(slots=True)
 class _Ring:
-    sites: list[_Site]
+    sites: list[_RankGroup]
     unchecked: list[str]
     """Members with an older agent."""
-    nics: Sequence[str] = (USUAL,)
+    nics: Sequence[str] = (DEFAULT_NIC,)
     """Those being tried."""
     faults: list[str] = field(default_factory=list)
 
-    def pairs(self) -> Iterator[tuple[_Site, _Site, Facts]]:
+    def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup, Facts]]:
         for site, following in zip(self.sites, self.sites[1:] + self.sites[:1], strict=True):
             yield site, following, following.told or {}
 
-    def ask(self) -> None:
+    def assign_probes(self) -> None:
         for site, _, told in self.pairs():
             site.asked = {
                 n: [*told["listeners"][n], told["token"]] for n in self.nics if n in told["listeners"]
             }
 
-    def judge(self) -> bool:
+    def evaluate(self) -> bool:
         """False if no NIC is left to try."""
         for nic in self.nics:
             if all(nic in site.reached for site in self.sites):
@@ -80,10 +80,10 @@ class _Ring:
             for site, following, told in self.pairs()
             if nic not in site.reached
         ]
-        if USUAL not in self.nics:
+        if DEFAULT_NIC not in self.nics:
             return False
         told = [site.told or {} for site in self.sites]
-        self.nics = sorted(set.intersection(*(set(one["listeners"]) for one in told)) - {USUAL})
+        self.nics = sorted(set.intersection(*(set(one["listeners"]) for one in told)) - {DEFAULT_NIC})
         if self.unchecked or not all(one["binds"] for one in told):
             self.faults.insert(0, "an agent or the job's libcwnccl.so is too old to use another NIC")
             return False
@@ -92,7 +92,7 @@ class _Ring:
         return bool(self.nics)
 
 
-def _rings(sites: Sequence[_Site]) -> list[_Ring]:
+def _rings(sites: Sequence[_RankGroup]) -> list[_Ring]:
     parents: dict[str, str] = {}
 
     def root(comm: str) -> str:
@@ -115,12 +115,12 @@ def _rings(sites: Sequence[_Site]) -> list[_Ring]:
     return list(rings.values())
 
 
-class NicsThenCut:
+class QuiesceRounds:
     """The coordinator's side of the phase CUT. Members with an older agent wait, frozen, for the choice."""
 
-    def __init__(self, cut: Cut) -> None:
+    def __init__(self, cut: QuiesceSearch) -> None:
         self._cut = cut
-        self._sites: dict[str, list[_Site]] = {}
+        self._sites: dict[str, list[_RankGroup]] = {}
         self._rings: list[_Ring] = []
 
     def __call__(self, reports: Mapping[str, Facts], now: float) -> Mapping[str, Facts]:
@@ -132,8 +132,8 @@ class NicsThenCut:
         for member, sites in self._sites.items():
             for site, reached in zip(sites, reports[member]["reached"], strict=True):
                 site.reached = reached
-        if failed := [ring for ring in self._rings if not ring.judge()]:
-            why = [fault for ring in failed for fault in ring.faults][:_SHOWN]
+        if failed := [ring for ring in self._rings if not ring.evaluate()]:
+            why = [fault for ring in failed for fault in ring.faults][:_MAX_REASONS]
             return self._replies(reports, {m: {"step": NicStep.REFUSE, "why": why} for m in self._sites})
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
@@ -143,8 +143,8 @@ class NicsThenCut:
         }
         # One node notes it for all.
         replies[min(replies)] |= {
-            "avoided": [fault for ring in self._rings for fault in ring.faults][:_SHOWN],
-            "unchecked": [member for ring in self._rings for member in ring.unchecked][:_SHOWN],
+            "avoided": [fault for ring in self._rings for fault in ring.faults][:_MAX_REASONS],
+            "unchecked": [member for ring in self._rings for member in ring.unchecked][:_MAX_REASONS],
         }
         return self._replies(reports, replies)
 
@@ -152,22 +152,23 @@ class NicsThenCut:
         everybody = []
         for member, report in sorted(reports.items()):
             if "sites" in report:
-                self._sites[member] = [_Site(member, told["comms"], told) for told in report["sites"]]
+                self._sites[member] = [_RankGroup(member, told["comms"], told) for told in report["sites"]]
                 everybody += self._sites[member]
             else:
                 comms = [comm["id"] for status in report["statuses"] for comm in status["comms"]]
-                everybody.append(_Site(member, comms, None))
+                everybody.append(_RankGroup(member, comms, None))
         self._rings = _rings(everybody)
 
     def _probe(self, reports: Mapping[str, Facts]) -> dict[str, Facts]:
         for ring in self._rings:
-            ring.ask()
+            ring.assign_probes()
         values = {member: [site.asked for site in sites] for member, sites in self._sites.items()}
         return self._replies(reports, {m: {"step": NicStep.PROBE, "values": v} for m, v in values.items()})
 
     @staticmethod
     def _replies(reports: Mapping[str, Facts], replies: Mapping[str, Facts]) -> dict[str, Facts]:
         return {
-            member: replies.get(member) or {"step": Step.TARGET, "values": [{} for _ in report["statuses"]]}
+            member: replies.get(member)
+            or {"step": QuiesceStep.TARGET, "values": [{} for _ in report["statuses"]]}
             for member, report in reports.items()
         }

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
-    MOVE,
-    MOVE_PLAN,
+    MIGRATION,
+    MIGRATION_PLAN,
     NCCL_TAKE,
     PLAN_ONLY,
     RESTORE,
@@ -26,13 +26,13 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.migration_outcome import Decider
+    from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
     from cw_snapshot.snapshot.containers.placeholder import Placeholder
-    from cw_snapshot.snapshot.memory.shadows.journal import Fault
+    from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
 
 
 @dataclass(frozen=True, slots=True)
-class TakeOrder:
+class NodeTakeRequest:
     """Take one tree."""
 
     job: str
@@ -45,7 +45,7 @@ class TakeOrder:
     plan_only: bool = False
     collapse: bool = False
     """The wire carries neither this nor `fault`."""
-    fault: Fault | None = None
+    fault: InjectedShadowFault | None = None
     nccl: timedelta | None = None
     """With `gpu`: take NCCL's communicators down, within this time. None for agents that can't."""
     shelf: str = ""
@@ -60,7 +60,7 @@ class TakeOrder:
 
 
 @dataclass(frozen=True, slots=True)
-class Readdressing:
+class AddressTables:
     """Old addresses mapped to new ones; `BeginRestore` in wire/agent.proto explains each table."""
 
     own: Mapping[str, str]
@@ -70,7 +70,7 @@ class Readdressing:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreOrder:
+class NodeRestoreRequest:
     """Restore one tree."""
 
     job: str
@@ -84,7 +84,7 @@ class RestoreOrder:
     redirect_to: Path | None
     trust: bool
     plan_only: bool
-    addresses: Readdressing | None = None
+    addresses: AddressTables | None = None
     """None if the tree is the whole job, and keeps its addresses."""
     into: Placeholder | None = None
     """Its new container. `record` then has that container's labels and owner."""
@@ -94,7 +94,7 @@ class RestoreOrder:
         return PLAN_ONLY if self.plan_only else RESTORE
 
 
-class Role(StrEnum):
+class MigrationRole(StrEnum):
     """What a member does in a move. A moving tree has two members."""
 
     SOURCE = "source"
@@ -103,25 +103,25 @@ class Role(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class MoveOrder:
+class NodeMigrationRequest:
     """Play a role for one tree in a move; `BeginMove` in wire/agent.proto explains the fields."""
 
     job: str
     tree: int
-    role: Role
-    decider: Decider = field(repr=False)
+    role: MigrationRole
+    decider: DecidingNode = field(repr=False)
     plan_only: bool = False
     decides: bool = False
     link_host: str = ""
     link_key: bytes = field(default=b"", repr=False)
     trust: bool = False
-    addresses: Readdressing | None = None
+    addresses: AddressTables | None = None
     operation: str = ""
     """Filled in on the way to the node."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
-        return MOVE_PLAN if self.plan_only else MOVE
+        return MIGRATION_PLAN if self.plan_only else MIGRATION
 
 
-Order = TakeOrder | RestoreOrder | MoveOrder
+NodeRequest = NodeTakeRequest | NodeRestoreRequest | NodeMigrationRequest

@@ -20,9 +20,9 @@ from datetime import timedelta
 import zstandard
 
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
-from cw_snapshot.coordinator.protocol.encrypted_connection import SealedConnection
+from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
+from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 CONNECTIONS = 6
 """For pages. One more is kept free for urgent parcels."""
@@ -31,7 +31,7 @@ _HANDLING = struct.Struct("<d")
 """An acknowledgement holds the seconds that the destination spent on the parcel."""
 
 
-class PageLinkError(CwError):
+class PageStreamError(CwError):
     """The link for the job's pages at {address} failed: {why}.
 
     Fix: the destination must reach every TCP port of the source at that address; --interface selects
@@ -42,7 +42,7 @@ class PageLinkError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Pace:
+class CompressionChooser:
     """Decides whether compressing a parcel gets it across sooner, from moving averages. Pure."""
 
     _SAMPLE_EVERY = 32
@@ -53,7 +53,7 @@ class Pace:
         self._parcels = 0
         self._sent = self._sending = self._saved = self._saving = 0.0
 
-    def compresses(self) -> bool:
+    def should_compress(self) -> bool:
         """Ask once per parcel. Now and then it says yes only to learn."""
         self._parcels += 1
         pays = self._saved * self._sending > self._UNPACKING * self._saving * self._sent
@@ -66,7 +66,7 @@ class Pace:
         self._saved, self._saving = 0.7 * self._saved + saved_bytes, 0.7 * self._saving + seconds
 
 
-class _End:
+class _StreamEnd:
     """One end's sockets, which any thread may break."""
 
     def __init__(self, address: str) -> None:
@@ -77,7 +77,7 @@ class _End:
     def fail(self, error: Exception) -> Exception:
         """Break the link and wake all that wait on it. Returns the first failure."""
         if isinstance(error, OSError):
-            error = PageLinkError(address=self._address, why=error.strerror or str(error))
+            error = PageStreamError(address=self._address, why=error.strerror or str(error))
         self._failure = self._failure or error
         for one in self._sockets:
             with suppress(OSError):
@@ -96,17 +96,17 @@ class _End:
             one.close()
 
 
-class _Lane:
+class _SenderConnection:
     """A sender's connection with its buffers."""
 
-    def __init__(self, connection: SealedConnection) -> None:
+    def __init__(self, connection: EncryptedConnection) -> None:
         self.connection = connection
-        self.buffer = memoryview(bytearray(PARCEL_BYTES))
+        self.buffer = memoryview(bytearray(BATCH_BYTES))
         self.compressor = zstandard.ZstdCompressor(level=1)
 
 
-class PageSender(_End):
-    """The source's end; a :class:`~cw_snapshot.snapshot.migration.sender.Carrier` once it has accepted.
+class PageStreamSender(_StreamEnd):
+    """The source's end; a :class:`~cw_snapshot.snapshot.migration.sender.PageSender` once it has accepted.
 
     :param host: our address to listen on.
     :param key: known to these two ends and the coordinator only.
@@ -124,9 +124,9 @@ class PageSender(_End):
         self.port: int = self._listener.getsockname()[1]
         self._key = key
         self._acceptor = Acceptor(listener, self._shake_hands, HANDSHAKE)
-        self._pace = Pace()
-        self._free: queue.Queue[_Lane] = queue.Queue()
-        self._express: queue.Queue[_Lane] = queue.Queue()
+        self._pace = CompressionChooser()
+        self._free: queue.Queue[_SenderConnection] = queue.Queue()
+        self._express: queue.Queue[_SenderConnection] = queue.Queue()
         self._threads = ThreadPoolExecutor(2 * CONNECTIONS, "page link")
         self._counting = threading.Lock()
         self.wire_bytes = 0
@@ -141,11 +141,11 @@ class PageSender(_End):
             self._listener.close()
 
     def _shake_hands(self, caller: socket.socket) -> None:
-        connection = SealedConnection(caller, self._key, _HANDLING.size, HANDSHAKE)
+        connection = EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE)
         with self._counting:
             self._acceptor.trust(caller)
             self._sockets.append(caller)
-            (self._express if self._express.empty() else self._free).put(_Lane(connection))
+            (self._express if self._express.empty() else self._free).put(_SenderConnection(connection))
             if self._free.qsize() == CONNECTIONS:
                 self._listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
 
@@ -153,12 +153,12 @@ class PageSender(_End):
         """Measure the rate for bytes that don't compress, in bytes per second."""
         count, begun = 2 * CONNECTIONS, time.monotonic()
         self._send_all([len] * count, _PROBE, urgent=False)
-        return count * PARCEL_BYTES / (time.monotonic() - begun)
+        return count * BATCH_BYTES / (time.monotonic() - begun)
 
-    def send(self, parcels: Iterable[Pack], *, urgent: bool = False) -> None:
+    def send(self, parcels: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._send_all(parcels, _RAW, urgent=urgent)
 
-    def _send_all(self, parcels: Iterable[Pack], kind: int, *, urgent: bool) -> None:
+    def _send_all(self, parcels: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
         waiting, turn, lanes = iter(parcels), threading.Lock(), self._express if urgent else self._free
 
         def work() -> None:
@@ -184,8 +184,8 @@ class PageSender(_End):
         if self._failure:
             raise self._failure
 
-    def _send_one(self, lane: _Lane, kind: int, data: memoryview) -> None:
-        if kind == _RAW and self._pace.compresses():
+    def _send_one(self, lane: _SenderConnection, kind: int, data: memoryview) -> None:
+        if kind == _RAW and self._pace.should_compress():
             begun = time.monotonic()
             small = lane.compressor.compress(data)
             self._pace.compressed(len(data) - len(small), time.monotonic() - begun)
@@ -203,7 +203,7 @@ class PageSender(_End):
         self._threads.shutdown(wait=False)
 
 
-class PageReceiver(_End):
+class PageStreamReceiver(_StreamEnd):
     """The destination's end.
 
     :param take_in: called with each parcel, from several threads.
@@ -217,24 +217,24 @@ class PageReceiver(_End):
         self._take_in = take_in
         self._failed = failed
 
-    def dial(self, port: int, key: bytes, limit: timedelta) -> None:
+    def connect(self, port: int, key: bytes, limit: timedelta) -> None:
         """:raises PageLinkError: the source can't be reached, or has another key."""
         try:
             for _ in range(CONNECTIONS + 1):
                 one = self._keep(socket.create_connection((self._address, port), limit.total_seconds()))
-                connection = SealedConnection(one, key, PARCEL_BYTES, limit, dialled=True)
+                connection = EncryptedConnection(one, key, BATCH_BYTES, limit, dialled=True)
                 threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
         except OSError as error:
             raise self.fail(error) from error
 
-    def _serve(self, connection: SealedConnection) -> None:
+    def _serve(self, connection: EncryptedConnection) -> None:
         decompressor = zstandard.ZstdDecompressor()
         try:
             while True:
                 kind, data = connection.receive()
                 begun = time.monotonic()
                 if kind == _ZSTD:
-                    if not 0 <= zstandard.frame_content_size(data) <= PARCEL_BYTES:
+                    if not 0 <= zstandard.frame_content_size(data) <= BATCH_BYTES:
                         raise ConnectionError("a parcel is too large")
                     data = memoryview(decompressor.decompress(data))
                 if kind != _PROBE:

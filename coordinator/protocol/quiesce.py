@@ -19,15 +19,15 @@ from enum import StrEnum
 
 from cw_snapshot.coordinator.protocol.transport import Facts
 
-Counts = dict[str, int]
-Status = Facts
+CallCounts = dict[str, int]
+RankStatus = Facts
 """A process's answer (docs/internals/nccl-library.md), with its `pid`."""
 
 _TRIES = 4
-_SHOWN = 8
+_MAX_REASONS = 8
 
 
-class Step(StrEnum):
+class QuiesceStep(StrEnum):
     """What all nodes do next, with a value for each of their processes."""
 
     TARGET = "target"
@@ -39,7 +39,7 @@ class Step(StrEnum):
     FAIL = "fail"
 
 
-def raise_targets(targets: Mapping[str, int], statuses: Iterable[Status]) -> Counts:
+def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
     raised = dict(targets)
     for status in statuses:
         for key, count in status["counts"].items():
@@ -47,7 +47,7 @@ def raise_targets(targets: Mapping[str, int], statuses: Iterable[Status]) -> Cou
     return raised
 
 
-def behind(targets: Mapping[str, int], statuses: Sequence[Status]) -> list[Counts]:
+def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]) -> list[CallCounts]:
     """For each process, the targets that concern it and that it has not reached."""
     concerning: dict[tuple[str, int | None], list[str]] = defaultdict(list)
     for key in targets:
@@ -66,7 +66,7 @@ def behind(targets: Mapping[str, int], statuses: Sequence[Status]) -> list[Count
     ]
 
 
-def incomplete(statuses: Iterable[Status]) -> dict[str, str]:
+def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
     """The communicators of which not all ranks have answered, each with a description."""
     ranks: dict[tuple[str, int], set[int]] = defaultdict(set)
     for status in statuses:
@@ -79,7 +79,7 @@ def incomplete(statuses: Iterable[Status]) -> dict[str, str]:
     }
 
 
-class Cut:
+class QuiesceSearch:
     """The coordinator's side. In each round it gets the statuses of all processes, and names the next step.
 
     :param patience: how long nothing may change before the ranks are thawed. Doubles with each try.
@@ -89,8 +89,8 @@ class Cut:
     def __init__(self, patience: timedelta, longest: timedelta) -> None:
         self._patience, self._longest = patience.total_seconds(), longest.total_seconds()
         self._tries = 1
-        self._targets: Counts = {}
-        self._last: list[Status] | None = None
+        self._targets: CallCounts = {}
+        self._last: list[RankStatus] | None = None
         self._begun = self._changed = self._nudged = 0.0
 
     def __call__(self, reports: Mapping[str, Facts], now: float) -> dict[str, Facts]:
@@ -99,15 +99,15 @@ class Cut:
         members = sorted(reports)
         statuses = [{**s, "member": member} for member in members for s in reports[member]["statuses"]]
         step, values = self._decide(statuses, now)
-        if step is Step.FAIL:
-            return dict.fromkeys(members, {"step": step, "why": self._why(statuses)})  # noqa: RUF024
+        if step is QuiesceStep.FAIL:
+            return dict.fromkeys(members, {"step": step, "why": self._failure_reasons(statuses)})  # noqa: RUF024
         each = iter(values or [{}] * len(statuses))
         return {m: {"step": step, "values": [next(each) for _ in reports[m]["statuses"]]} for m in members}
 
-    def _decide(self, statuses: list[Status], now: float) -> tuple[Step, Sequence[Facts]]:
+    def _decide(self, statuses: list[RankStatus], now: float) -> tuple[QuiesceStep, Sequence[Facts]]:
         if self._last is None:
             self._begun = self._nudged = now
-        partial = incomplete(statuses)
+        partial = incomplete_communicators(statuses)
         if statuses != self._last and not (partial and self._last):
             self._changed = now
         self._last = statuses
@@ -118,32 +118,32 @@ class Cut:
             # Some ranks may have destroyed it and taken their counts along: let the others follow.
             self._targets |= {comm: self._targets.get(comm, 0) + 1 for comm in partial}
             self._nudged = now
-        lagging = behind(self._targets, statuses)
+        lagging = unreached_targets(self._targets, statuses)
         if partial or any(lagging) or any(status["busy"] for status in statuses):
-            return Step.TARGET, lagging
+            return QuiesceStep.TARGET, lagging
         ids = {c["id"]: c.get("fresh") for status in statuses for c in status["comms"] if c["rank"] == 0}
         if not all(ids.values()):
-            return Step.PREPARE, []
+            return QuiesceStep.PREPARE, []
         # A rank that connects its peers in UP would wait in vain for one with an older library.
         how = {"connect": 1} if all(status.get("connects") for status in statuses) else {}
         # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
         orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
-        return Step.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]
+        return QuiesceStep.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]
 
-    def _try_again(self) -> Step:
+    def _try_again(self) -> QuiesceStep:
         if self._tries == _TRIES:
-            return Step.FAIL
+            return QuiesceStep.FAIL
         self._tries += 1
         self._patience *= 2
         self._targets, self._last = {}, None
-        return Step.RETRY
+        return QuiesceStep.RETRY
 
-    def _why(self, statuses: Sequence[Status]) -> list[str]:
-        found = list(incomplete(statuses).values())
-        for status, lacks in zip(statuses, behind(self._targets, statuses), strict=True):
+    def _failure_reasons(self, statuses: Sequence[RankStatus]) -> list[str]:
+        found = list(incomplete_communicators(statuses).values())
+        for status, lacks in zip(statuses, unreached_targets(self._targets, statuses), strict=True):
             who = f"{status['member']} pid {status['pid']}".strip()
             found += [
                 f"{who} made {status['counts'].get(k, 0)} of {n} calls on {k}" for k, n in lacks.items()
             ]
             found += [f"{who} is inside an NCCL call or group"] * status["busy"]
-        return found[:_SHOWN]
+        return found[:_MAX_REASONS]

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from cw_snapshot.coordinator.input_files import KEY
-from cw_snapshot.coordinator.trusted_paths import check_file, warn
+from cw_snapshot.coordinator.trusted_paths import check_file, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 COORDINATOR = "cw-snapshot-coordinator"
@@ -31,7 +31,7 @@ class CertificateError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class TlsIdentity:
     """Who we are, and whose signature we trust. PEM files; the key is readable by root alone."""
 
     authority: Path
@@ -57,7 +57,7 @@ class Identity:
         if key.public_key() != first.public_key():
             raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
         if self.key.stat().st_mode & stat.S_IROTH:
-            warn(f"every user can read the private key {self.key}; `chmod 600` it")
+            warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
 
     def server(self) -> grpc.ServerCredentials:
         self.check()

@@ -21,7 +21,7 @@ Facts = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PhaseAnswer:
     """A vote, with the facts of a yes or the error of a no."""
 
     vote: Vote
@@ -38,14 +38,14 @@ class BytesDone:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class RoundReport:
     """A member's part of a round; it waits for its reply."""
 
     facts: Facts
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class StreamEnded:
     """A member will send no more."""
 
     error: CwError | None
@@ -53,23 +53,23 @@ class Ended:
 
 
 @dataclass(frozen=True, slots=True)
-class Arrived:
+class InboxMessage:
     """A message from a member."""
 
     node: str
-    what: Answer | Asked | BytesDone | Ended
+    what: PhaseAnswer | RoundReport | BytesDone | StreamEnded
 
 
-class Links(ABC):
+class Transport(ABC):
     """The links to all members of one operation. No method raises a member's error: it arrives as a vote."""
 
     epoch: int
-    inbox: queue.Queue[Arrived]
+    inbox: queue.Queue[InboxMessage]
     cause: Exception | None = None
     """What stopped the lead. A member in this process adds its evidence to it."""
 
     @abstractmethod
-    def tell(self, phase: Phase) -> None:
+    def send_phase(self, phase: Phase) -> None:
         """Send a phase to every member."""
 
     @abstractmethod
@@ -78,7 +78,9 @@ class Links(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Stop sending. A member that has not finished undoes its part; each then sends :class:`Ended`."""
+        """Stop sending. A member that has not finished undoes its part; each then sends
+        :class:`StreamEnded`.
+        """
 
     def reply(self, replies: Mapping[str, Facts]) -> None:
         """End a round, if these links carry any."""

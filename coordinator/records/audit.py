@@ -18,11 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.records.requester import origin, who
+from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.trusted_paths import warn
+from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, is_foreign
+from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign, open_path
 from cw_snapshot.snapshot.output import disk_reserve
 
 if TYPE_CHECKING:
@@ -75,25 +75,25 @@ def outcome_of(error: BaseException) -> dict[str, str]:
     return {"outcome": type(error).__name__}
 
 
-def watch(settings: Settings, repository: Repository) -> Repository:
+def audit_deletions(settings: Settings, repository: Repository) -> Repository:
     """Record each snapshot that is deleted through this object."""
     repository.deleting = lambda ref: on_repository(settings, "delete", repository, ref)
     return repository
 
 
-def _short(value: Any) -> Any:
+def _truncate(value: Any) -> Any:
     """Callers choose some of the text, and syslog cuts long lines."""
     if isinstance(value, Mapping):
-        return {key: _short(one) for key, one in value.items()}
+        return {key: _truncate(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
-        return [_short(one) for one in value[:_LONGEST_LIST]]
+        return [_truncate(one) for one in value[:_LONGEST_LIST]]
     return value if value is None or isinstance(value, int | float) else str(value)[:_LONGEST_TEXT]
 
 
 def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
-    told = _short({**head, "who": origin() | who(), **fields})
+    told = _truncate({**head, "who": origin() | identify_requester(), **fields})
     line = json.dumps(told).encode()
     file = settings.audit_file or settings.state_dir / "audit.jsonl"
     append = partial(_append, denial=event == "denied", users=told["who"].get("via") in _USERS)
@@ -102,7 +102,7 @@ def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
             if where:
                 put(where, line)
         except OSError as error:
-            warn(f"audit lines don't reach {where}: {error.strerror or error}")
+            warn_once(f"audit lines don't reach {where}: {error.strerror or error}")
 
 
 def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
@@ -126,7 +126,7 @@ def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
     half of the records' reserve.
     """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
-    with hold(Path(path).parent, make=0o700) as folder:
+    with open_path(Path(path).parent, make=0o700) as folder:
         fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
     try:
         seen = os.fstat(fd)

@@ -13,28 +13,28 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.procfs import our_space
+from cw_snapshot.snapshot.kernel.procfs import own_pid_namespace
 
 RUNNING_LOCK = "running"
 """File beside a job's status, locked by its cw-init as long as that lives (criu_cow_c/init/init.c)."""
 
 
-def space_of(pid: int) -> int:
+def pid_namespace_of(pid: int) -> int:
     """Inode of the pid namespace of a process; 0 when it has just exited."""
     with suppress(procfs.ProcessGoneError, PermissionError):
         return procfs.namespace(pid, "pid")
     return 0
 
 
-def seen_from_here(space: int) -> bool:
+def is_our_pid_namespace(space: int) -> bool:
     """Whether a pid of that namespace means the same process to us. 0: an old record, which does not say."""
-    return space in (0, our_space())
+    return space in (0, own_pid_namespace())
 
 
-def lives(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
+def process_alive(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
     """Whether a process runs, as far as we can see. A pid alone proves nothing: start time, boot id and pid
     namespace tell whether it is still the same."""
-    if boot != procfs.boot_id() or not seen_from_here(space):
+    if boot != procfs.boot_id() or not is_our_pid_namespace(space):
         return False
     try:
         stat = procfs.read_stat(pid)
@@ -43,13 +43,13 @@ def lives(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
     return stat.starttime == starttime and stat.state not in "ZX"
 
 
-def is_locked(status: Path) -> bool | None:
+def init_holds_lock(status: Path) -> bool | None:
     """Whether the cw-init that will write this status file is alive, in any namespace. None if it has no
     lock, as in older versions."""
-    return is_held(status.with_name(RUNNING_LOCK))
+    return lock_is_held(status.with_name(RUNNING_LOCK))
 
 
-def is_held(lock: Path) -> bool | None:
+def lock_is_held(lock: Path) -> bool | None:
     """Whether somebody holds a file's exclusive flock(2); None if that can't be told."""
     try:
         fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
@@ -66,21 +66,21 @@ def is_held(lock: Path) -> bool | None:
     return False
 
 
-def lives_out_of_sight(status: Path, log: Path) -> bool:
+def runs_elsewhere(status: Path, log: Path) -> bool:
     """Whether a job is running although we can't see its cw-init, or not under the recorded identity.
 
     :param log: its output log; the evidence for jobs started by versions without the lock.
     """
-    locked = is_locked(status)
-    return _is_written(log) if locked is None else locked
+    locked = init_holds_lock(status)
+    return _is_open_for_writing(log) if locked is None else locked
 
 
-def is_gone(status: Path, boot: str, space: int) -> bool:
+def absence_is_certain(status: Path, boot: str, space: int) -> bool:
     """Of a job that we find no trace of: whether we would have. One that a cw-standby started has no lock."""
-    return boot != procfs.boot_id() or seen_from_here(space) or is_locked(status) is False
+    return boot != procfs.boot_id() or is_our_pid_namespace(space) or init_holds_lock(status) is False
 
 
-def _is_written(path: Path) -> bool:
+def _is_open_for_writing(path: Path) -> bool:
     """Whether any process on this machine has the file open for writing, which prevents a read lease
     (fcntl(2), F_SETLEASE)."""
     with suppress(OSError):

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.records.liveness import lives, seen_from_here
+from cw_snapshot.coordinator.records.liveness import is_our_pid_namespace, process_alive
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.errors import CwError, ExitCode
@@ -28,9 +28,9 @@ written every second and may be lost."""
 
 RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
 _TIME_LENGTH = len("20260131T235959Z")
-_TOLD = 5
+_MAX_SUGGESTIONS = 5
 """How many operations to suggest when the requested one does not exist."""
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 
 
 class OperationNotFoundError(CwError):
@@ -45,7 +45,7 @@ class OperationNotFoundError(CwError):
     """Several operations match, rather than none."""
 
 
-class JobIsRestoredError(CwError):
+class JobBeingRestoredError(CwError):
     """Job {job} is being restored, by {operation}.
 
     Fix: wait for it, or `cw-snapshot abort {operation}` on the machine where its command runs.
@@ -55,7 +55,7 @@ class JobIsRestoredError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def folder_of(state_dir: Path) -> Path:
+def operations_dir(state_dir: Path) -> Path:
     """Where the records are, one folder each."""
     return state_dir / "operations"
 
@@ -65,7 +65,7 @@ def host() -> str:
     return platform.node() or "unknown"
 
 
-def is_part(name: str) -> bool:
+def is_node_part(name: str) -> bool:
     """Whether it is the record of one node's part of an operation: OP.TREE."""
     return "." in name
 
@@ -78,19 +78,19 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     :raises OperationNotFoundError: none, or several.
     :raises SeveralOwnersError: `latest:JOB` must name one.
     """
-    kept = by_age(state_dir)
-    whole = [folder for folder in kept if not is_part(folder.name)]
-    found = _fitting(whole, wanted) or _fitting(kept, wanted)
+    kept = operations_by_age(state_dir)
+    whole = [folder for folder in kept if not is_node_part(folder.name)]
+    found = _matching(whole, wanted) or _matching(kept, wanted)
     if len(found) == 1:
         return found[0]
-    told = found or (whole or kept)[-_TOLD:]
+    told = found or (whole or kept)[-_MAX_SUGGESTIONS:]
     more = f", but {len(found)} with that prefix" if found else ""
     error = OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in told])
     error.ambiguous = bool(found)
     raise error
 
 
-def _fitting(kept: list[Path], wanted: str) -> list[Path]:
+def _matching(kept: list[Path], wanted: str) -> list[Path]:
     if wanted == "latest":
         return kept[-1:]
     if wanted.startswith(LATEST):
@@ -108,16 +108,16 @@ def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
     ]
     # A take of a container that has no job record is root's, whoever owns the container.
     owners = sorted({str(record.get("owner", ROOT)) for _, record in own} - {ROOT})
-    if len(owners) > 1 and standing(own[-1][1]) != RUNNING:
+    if len(owners) > 1 and status_of(own[-1][1]) != RUNNING:
         from cw_snapshot.storage.errors import SeveralOwnersError  # `ps` can do without
 
         raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
     return [folder for folder, _ in own[-1:]]
 
 
-def by_age(state_dir: Path) -> list[Path]:
+def operations_by_age(state_dir: Path) -> list[Path]:
     """All records, oldest first; within one second, by modification time. A user sees only their own."""
-    folder = folder_of(state_dir)
+    folder = operations_dir(state_dir)
     if not folder.is_dir():
         return []
 
@@ -127,7 +127,7 @@ def by_age(state_dir: Path) -> list[Path]:
         except FileNotFoundError:  # it was just deleted
             return path.name[:_TIME_LENGTH], 0
 
-    uid = caller_context.ordinary_user()
+    uid = caller_context.ordinary_uid()
     seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
     return sorted(seen, key=age)
 
@@ -187,12 +187,12 @@ def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
 def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Folder and record of each take whose command ran here, newest first. A node's part of a take does
     not know how the whole ended."""
-    for folder in reversed(by_age(state_dir)):
-        if not is_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
+    for folder in reversed(operations_by_age(state_dir)):
+        if not is_node_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
             yield folder, record
 
 
-def ended_with(state_dir: Path, job: str, since: str) -> str | None:
+def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
     """The snapshot of the take that stopped a job (`take --stop`). Waits for a take that is about to record
     this.
 
@@ -201,15 +201,15 @@ def ended_with(state_dir: Path, job: str, since: str) -> str | None:
     for folder, record in _takes(state_dir):
         if record["job"] != job or record["begun"] < since:
             continue
-        while standing(record) == RUNNING:
-            time.sleep(_LOOK_SECONDS)
+        while status_of(record) == RUNNING:
+            time.sleep(_POLL_SECONDS)
             record = read_record(folder)
         ends_it = record.get("options", {}).get("stop")
         return record.get("result", {}).get("snapshot") or None if ends_it else None
     return None
 
 
-def last_durable(state_dir: Path, job: str) -> float | None:
+def last_durable_seconds(state_dir: Path, job: str) -> float | None:
     """Seconds that the last take of a job needed until its snapshot was durable; None: there is none."""
     for _, record in _takes(state_dir):
         if (record["job"], record["outcome"]) == (job, "ok"):
@@ -217,27 +217,27 @@ def last_durable(state_dir: Path, job: str) -> float | None:
     return None
 
 
-def standing(record: Mapping[str, Any]) -> str:
+def status_of(record: Mapping[str, Any]) -> str:
     """An operation's status: its outcome, `running`, `died` if its command exited without recording one,
     or `elsewhere` if the command runs or ran on another machine or in another container."""
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
-    if command and lives(**command):
+    if command and process_alive(**command):
         return RUNNING
     if command and command["boot"] == boot_id() and command.get("space"):
         # This machine, under whatever name: the nodes of a lab have their own.
-        return DIED if seen_from_here(command["space"]) else ELSEWHERE
+        return DIED if is_our_pid_namespace(command["space"]) else ELSEWHERE
     there = record.get("who", {}).get("host")
     return ELSEWHERE if there and there != host() else DIED
 
 
 def running_restore(state_dir: Path, job: str) -> str | None:
     """The operation that is restoring a job here now."""
-    for folder in by_age(state_dir):
-        if "-restore-" in folder.name and not is_part(folder.name):
+    for folder in operations_by_age(state_dir):
+        if "-restore-" in folder.name and not is_node_part(folder.name):
             record = read_record(folder)
-            if record.get("job") == job and standing(record) == RUNNING:
+            if record.get("job") == job and status_of(record) == RUNNING:
                 return folder.name
     return None
 
@@ -245,7 +245,7 @@ def running_restore(state_dir: Path, job: str) -> str | None:
 def summary(folder: Path) -> dict[str, Any]:
     """An operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
-    stands = standing(record)
+    stands = status_of(record)
     at = read_progress(folder)
     shown = {key: value for key, value in record.items() if key not in ("schema", "settings", "result")}
     return {

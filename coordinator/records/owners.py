@@ -6,10 +6,10 @@ from typing import Protocol
 
 from cw_snapshot.storage.catalog.owners import ROOT, of_uid, of_user, owner_of_commit
 
-__all__ = ["ROOT", "Owned", "of_uid", "of_user", "owner_of", "owner_of_commit"]
+__all__ = ["ROOT", "OwnedRecord", "of_uid", "of_user", "owner_of", "owner_of_commit"]
 
 
-class Owned(Protocol):
+class OwnedRecord(Protocol):
     """The record of a job, on one node or several."""
 
     @property
@@ -19,5 +19,5 @@ class Owned(Protocol):
     def user(self) -> str: ...
 
 
-def owner_of(record: Owned) -> str:
+def owner_of(record: OwnedRecord) -> str:
     return record.owner or of_user(record.user)

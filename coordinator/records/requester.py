@@ -22,22 +22,22 @@ def act_for(caller: Mapping[str, Any]) -> None:
     :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
         where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
     """
-    caller_context.caller.clear()
-    caller_context.caller.update(caller)
+    caller_context.identity.clear()
+    caller_context.identity.update(caller)
 
 
-def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
+def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
     """User, uid and host of this command; `sudo_user` if it runs under sudo.
 
     sudo's value is only a variable in root's environment: a hint, not proof.
 
     :param environment: None for ours.
     """
-    uid = caller_context.caller.get("uid", os.getuid())
+    uid = caller_context.identity.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
     found = {"user": _name(uid), "uid": uid, "host": host()}
-    if caller_context.caller:
-        return found | caller_context.caller
+    if caller_context.identity:
+        return found | caller_context.identity
     if sudo_user and sudo_user != found["user"]:
         found["sudo_user"] = sudo_user
     return found
@@ -45,7 +45,7 @@ def who(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
 
 def origin() -> dict[str, Any]:
     """Where this command comes from; empty if it serves a caller."""
-    if caller_context.caller:
+    if caller_context.identity:
         return {}
     ssh = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
     return {"via": os.environ.get(VIA, "command"), **login_of(os.getpid()), **({"ssh": ssh} if ssh else {})}
@@ -67,7 +67,7 @@ def _name(uid: int) -> str:
         return str(uid)
 
 
-def who_text(found: Mapping[str, Any]) -> str:
+def format_requester(found: Mapping[str, Any]) -> str:
     """For a table: alice (root)@host."""
     if not found:
         return "-"

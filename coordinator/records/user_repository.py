@@ -8,7 +8,7 @@ from cw_snapshot.storage.errors import SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
-class OwnSnapshots(Repository):
+class UserRepository(Repository):
     """The snapshots of one uid. A damaged commit names no owner, so only root sees it."""
 
     def __init__(self, whole: Repository, uid: int) -> None:

@@ -5,23 +5,23 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, replace
 
-from cw_snapshot.coordinator.cluster.interrupted_migration import located
+from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.migration.migrate import migrate
-from cw_snapshot.coordinator.migration.plan import MoveReport, MoveRequest
+from cw_snapshot.coordinator.migration.plan import MigrationReport, MigrationRequest
 from cw_snapshot.coordinator.open_repository import open_repository
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
-from cw_snapshot.coordinator.operations.executor import Progress
-from cw_snapshot.coordinator.operations.failures import MoveAbortedError
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
-from cw_snapshot.coordinator.recovery.node_survey import census
-from cw_snapshot.coordinator.recovery.spares import Exchange
+from cw_snapshot.coordinator.recovery.node_survey import survey_nodes
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
-_NO_BETTER = ("busy", "container-stays", "restore-refused", "placement")
+_RESTART_WOULD_FAIL = ("busy", "container-stays", "restore-refused", "placement")
 """Refusals of a move that a restart would meet, too."""
 
 
@@ -36,7 +36,7 @@ class NotRestartedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Evacuation:
+class EvacuationOptions:
     """The options of `migrate` that bring the scheduler in."""
 
     or_restart: bool
@@ -44,42 +44,50 @@ class Evacuation:
     drain: str | None
 
 
-def evacuate(request: MoveRequest, how: Evacuation, site: AgentSite, progress: Progress) -> MoveReport:
+def evacuate(
+    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
     """:raises CwError: with the exit codes of :func:`migrate`."""
     jobs, notes = site.store.cluster, list[str]()
-    job = located(jobs, site.job(request.job), site.cluster)
+    job = current_record(jobs, site.job(request.job), site.cluster)
     request.check(job)
-    found = census(job.id, site.cluster, site.cluster.nodes)
-    exchange = Exchange(job, jobs, site.cluster, scheduler_of(job, site.settings), notes)
-    with exchange.of(request.sources, request.destinations, found, how.drain) as spares:
+    found = survey_nodes(job.id, site.cluster, site.cluster.nodes)
+    exchange = NodeReplacement(job, jobs, site.cluster, scheduler_of(job, site.settings), notes)
+    with exchange.acquire(request.sources, request.destinations, found, how.drain) as spares:
         try:
             report = migrate(replace(request, destinations=list(spares.values())), site, progress)
         except CwError as error:
-            if not how.or_restart or error.exit_code is not ExitCode.REFUSED or error.code in _NO_BETTER:
+            if (
+                not how.or_restart
+                or error.exit_code is not ExitCode.REFUSED
+                or error.code in _RESTART_WOULD_FAIL
+            ):
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
-            with jobs.returning(job.id):
+            with jobs.restart_lock(job.id):
                 saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
                 report = _restart(saving, spares, site, progress)
     report.notes += notes
     return report
 
 
-def _restart(saving: TakeRequest, spares: dict[str, str], site: AgentSite, progress: Progress) -> MoveReport:
+def _restart(
+    saving: TakeRequest, spares: dict[str, str], site: ClusterExecutor, progress: ProgressSink
+) -> MigrationReport:
     jobs, job, repository = site.store.cluster, site.job(saving.job), open_repository(site.settings)
 
-    def on(nodes: list[str]) -> AgentSite:
-        return AgentSite(site.store, site.settings, nodes, site.cluster)
+    def on(nodes: list[str]) -> ClusterExecutor:
+        return ClusterExecutor(site.store, site.settings, nodes, site.cluster)
 
     begun = time.monotonic()
-    jobs.note(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
+    jobs.update(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
     try:
         taken = take(saving, on(job.nodes), repository, progress)
     except CwError as error:
         if error.exit_code is ExitCode.HARMED:
             raise
-        jobs.note(job, leaving=[])
-        raise MoveAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
+        jobs.update(job, leaving=[])
+        raise MigrationAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
     request = RestoreRequest(SnapshotRef(job.id, taken.snapshot), replaces=job)
     try:
         restored = restore(request, on([spares.get(node, node) for node in job.nodes]), repository, progress)
@@ -91,8 +99,8 @@ def _restart(saving: TakeRequest, spares: dict[str, str], site: AgentSite, progr
             evidence += [f"on its old nodes: {worse.message}", *worse.evidence]
             raise NotRestartedError(job=job.id, snapshot=taken.snapshot, evidence=evidence) from worse
         cause = "it could not be restored on the spares, and was restored on its old nodes"
-        raise MoveAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
-    return MoveReport(
+        raise MigrationAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
+    return MigrationReport(
         job.id,
         trees=[tree for tree in restored.trees if tree["from"] != tree["to"]],
         findings=taken.findings,

@@ -10,14 +10,14 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.interrupted_migration import MoveUndecidedError, located
-from cw_snapshot.coordinator.cluster.recoverable import sources
+from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.recovery.lost_trees import Loss, assess, is_outdated, reconstruct
-from cw_snapshot.coordinator.recovery.node_survey import Census, census, undecided
+from cw_snapshot.coordinator.recovery.lost_trees import JobLoss, assess_loss, is_outdated, reconstruct_job
+from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
@@ -36,37 +36,37 @@ class DeathUnprovenError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Inquest:
+class NodeLossReport:
     """What is known about a job's nodes."""
 
-    loss: Loss
-    census: Census
+    loss: JobLoss
+    census: NodeSurvey
     proofs: dict[str, str]
     """For each suspect: `scheduler`, `assumed`, or `lease`, which holds only after the job is fenced."""
-    lease: leases.Standing | None
+    lease: leases.LeaseStatus | None
     at: float = field(default_factory=time.time)
 
 
 @dataclass(slots=True)
-class Coroner:
+class FailureDetector:
     """Changes nothing, except that it settles a move whose command has died."""
 
     job: str
-    jobs: ClusterJobs
+    jobs: ClusterJobStore
     cluster: Cluster
     settings: Settings
     assume_dead: Collection[str]
     broken: Collection[str]
     tell: Callable[[str], None]
 
-    def wait_for_proof(self, limit: timedelta) -> Inquest:
+    def wait_for_proof(self, limit: timedelta) -> NodeLossReport:
         """Ask until every silent node of the job has answered or is proven dead.
 
         :raises DeathUnprovenError: that has not happened within `limit`.
         """
         begun, told = time.monotonic(), ""
         while True:
-            found = self._look(time.monotonic() - begun)
+            found = self._probe_nodes(time.monotonic() - begun)
             if not (open_ := [node for node in found.loss.suspects if node not in found.proofs]):
                 return found
             typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
@@ -83,35 +83,35 @@ class Coroner:
                 self.tell(told)
             time.sleep(max(0, found.census.at + deadlines.NETWORK.total_seconds() - time.time()))
 
-    def _look(self, waited: float) -> Inquest:
+    def _probe_nodes(self, waited: float) -> NodeLossReport:
         while True:
             if job := self.jobs.find(self.job):
-                with suppress(MoveUndecidedError):
-                    job = located(self.jobs, job, self.cluster)
+                with suppress(MigrationUndecidedError):
+                    job = current_record(self.jobs, job, self.cluster)
             before = self.jobs.find(self.job)
-            off = self._off(job) if job else set()
-            found = census(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
+            off = self._powered_off_nodes(job) if job else set()
+            found = survey_nodes(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
             if self.jobs.find(self.job) == before:  # or a move has just ended
                 break
-        lease = leases.standing(self.job, self.cluster) if self._has_majority(found) else None
-        others = moving = undecided(self.jobs, self.job)
-        if job is None or (is_outdated(job, found.seen) and not (moving or self.jobs.is_busy(self.job))):
+        lease = leases.lease_status(self.job, self.cluster) if self._has_quorum(found) else None
+        others = moving = undecided_migration_nodes(self.jobs, self.job)
+        if job is None or (is_outdated(job, found.seen) and not (moving or self.jobs.is_locked(self.job))):
             # Without its record, the job may be anywhere.
             job, others = self._reconstruct(found, lease), list(self.cluster.nodes)
-            off = self._off(job)
-        found.refuse_unclear(job.nodes)
-        loss = assess(job, found.seen, found.awake, others, self.broken)
+            off = self._powered_off_nodes(job)
+        found.raise_agent_errors(job.nodes)
+        loss = assess_loss(job, found.seen, found.awake, others, self.broken)
         if not (loss.trees or (moving and loss.suspects)):
-            return Inquest(Loss(job, [], []), found, {}, None)
+            return NodeLossReport(JobLoss(job, [], []), found, {}, None)
         known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")
         proofs = {node: known[node] for node in loss.suspects if node in known}
         if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
             lease = None  # of another run
         if lease and _may_fence(loss, proofs, lease, waited if moving else 0):
             proofs = dict.fromkeys(loss.suspects, BY_LEASE) | proofs
-        return Inquest(loss, found, proofs, lease)
+        return NodeLossReport(loss, found, proofs, lease)
 
-    def _off(self, job: ClusterJob) -> set[str]:
+    def _powered_off_nodes(self, job: ClusterJob) -> set[str]:
         """A bad record of some other node must not void the proof for the job's own."""
         for nodes in (list(self.cluster.nodes), job.nodes):
             try:
@@ -124,16 +124,16 @@ class Coroner:
                 return {node for node, state in states.items() if state.off}
         return set()
 
-    def _has_majority(self, found: Census) -> bool:
+    def _has_quorum(self, found: NodeSurvey) -> bool:
         witnesses = self.cluster.witnesses
         return len(witnesses.keys() & found.awake) >= majority(witnesses)
 
-    def _reconstruct(self, found: Census, lease: leases.Standing | None) -> ClusterJob:
+    def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]
-        with sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
+        with recovery_sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
             for candidate in offered.snapshots:
                 if taken := candidate.commit.summary.get("cluster_job"):
-                    job = reconstruct(candidate.commit, found.seen)
+                    job = reconstruct_job(candidate.commit, found.seen)
                     if lease and lease.incarnation == job.incarnation and lease.started >= taken["started"]:
                         # Witnesses know the exact start, and trees that have moved to silent nodes.
                         silent = {t: node for t, node in lease.nodes.items() if node not in found.awake}
@@ -143,7 +143,7 @@ class Coroner:
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "it has no snapshot either"])
 
 
-def _may_fence(loss: Loss, proofs: Collection[str], lease: leases.Standing, paused: float) -> bool:
+def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
     """Fencing ends every tree. So all must be guarded, and the job must be beyond saving.
 
     :param paused: seconds that we have seen it wait for the verdict of a move.

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, run_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, first_start_of
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
+class TreeRecord:
     """A node's record of one tree."""
 
     node: str
@@ -42,7 +42,7 @@ class Sighting:
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class JobLoss:
     """A job's state after a census."""
 
     job: ClusterJob
@@ -56,30 +56,30 @@ class Loss:
         return list(dict.fromkeys(self.job.nodes[tree] for tree in self.trees))
 
 
-def assess(
+def assess_loss(
     job: ClusterJob,
-    seen: Sequence[Sighting],
+    seen: Sequence[TreeRecord],
     awake: Collection[str],
     others: Collection[str] = (),
     broken: Collection[str] = (),
-) -> Loss:
+) -> JobLoss:
     """Compare a job's record with what the nodes report.
 
     :param awake: the nodes that have answered.
     :param others: nodes on which the job may be although its record does not say so.
     :param broken: nodes whose trees count as lost even if they run.
     """
-    own = {one.tree: one for one in _own(job, seen)}
+    own = {one.tree: one for one in _current_trees(job, seen)}
     ends = {one.exit_code for one in own.values()}
     if job.stopped or job.stop_asked or ends == {0}:
-        return Loss(job, [], [])
+        return JobLoss(job, [], [])
     lost = [t for t, node in enumerate(job.nodes) if t not in own or own[t].state == "lost" or node in broken]
     if not lost and ends - {None, 0}:  # a restart or recovery has failed, or was cut off
         lost = [tree for tree, node in enumerate(job.nodes) if node in job.leaving]
-    return Loss(job, lost, [node for node in dict.fromkeys([*job.nodes, *others]) if node not in awake])
+    return JobLoss(job, lost, [node for node in dict.fromkeys([*job.nodes, *others]) if node not in awake])
 
 
-def out_of_reach(loss: Loss, leased: Collection[str]) -> list[int]:
+def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
     """The trees whose leases must run out, since a silent node may have them.
 
     :param leased: the suspects that only a lease proves dead. One outside the record may have any tree.
@@ -88,16 +88,16 @@ def out_of_reach(loss: Loss, leased: Collection[str]) -> list[int]:
     return [tree for tree, node in enumerate(loss.job.nodes) if strangers or node in loss.suspects]
 
 
-def _in_place(sighting: Sighting, job: ClusterJob) -> bool:
+def _in_place(sighting: TreeRecord, job: ClusterJob) -> bool:
     return job.nodes[sighting.tree : sighting.tree + 1] == [sighting.node]
 
 
-def _own(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+def _current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
     """The records of this incarnation's trees."""
     return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
 
 
-def _restored_since(sighting: Sighting, job: ClusterJob) -> bool:
+def _restored_since(sighting: TreeRecord, job: ClusterJob) -> bool:
     return (
         bool(sighting.restored_from)
         and sighting.incarnation > job.incarnation
@@ -105,28 +105,29 @@ def _restored_since(sighting: Sighting, job: ClusterJob) -> bool:
     )
 
 
-def is_outdated(job: ClusterJob, seen: Sequence[Sighting]) -> bool:
+def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
     """Whether another machine has moved, restored or restarted the job since this record was written."""
     return any(
-        (one.runs and not _in_place(one, job) and one not in stale(job, [one])) or _restored_since(one, job)
+        (one.runs and not _in_place(one, job) and one not in stale_trees(job, [one]))
+        or _restored_since(one, job)
         for one in seen
     )
 
 
-def stale(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+def stale_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
     """Trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
     return [
         one for one in seen if one.runs and one.incarnation < job.incarnation and one.started < job.started
     ]
 
 
-def orphans(job: ClusterJob, seen: Sequence[Sighting]) -> list[Sighting]:
+def orphaned_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
     """Trees that run on although another of their incarnation has failed, or was killed."""
-    own = _own(job, seen)
+    own = _current_trees(job, seen)
     return [one for one in own if one.runs] if any(one.exit_code for one in own) else []
 
 
-def reconstruct(newest: Commit, seen: Sequence[Sighting]) -> ClusterJob:
+def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     """A job's record, from its newest snapshot and the nodes. A tree that nobody has keeps its old node."""
     told = newest.summary["cluster_job"]
     job = ClusterJob(**{part.name: told[part.name] for part in fields(ClusterJob) if part.name in told})
@@ -161,7 +162,7 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
             return found
         # If its origin is gone, the newest before it is the best guess.
         left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
-        identity, origin = _identity(left[0]), _taken(left[0], "restored_from")
+        identity, origin = _identity(left[0]), _job_field(left[0], "restored_from")
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:
@@ -173,12 +174,12 @@ def is_later(snapshot: str, commit: Commit) -> bool:
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
     """`before` has only the nearest predecessors, so the times in the ids count too."""
     later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
-    return not later and run in ("", run_of(commit.summary.get("cluster_job") or {}))
+    return not later and run in ("", first_start_of(commit.summary.get("cluster_job") or {}))
 
 
 def _identity(commit: Commit) -> tuple[int, str]:
-    return commit.incarnation, _taken(commit, "started")
+    return commit.incarnation, _job_field(commit, "started")
 
 
-def _taken(commit: Commit, field: str) -> str:
+def _job_field(commit: Commit, field: str) -> str:
     return str((commit.summary.get("cluster_job") or {}).get(field, ""))

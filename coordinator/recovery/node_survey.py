@@ -9,31 +9,31 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_all
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.recovery.lost_trees import Sighting, assess
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord, assess_loss
 from cw_snapshot.errors import CwError
 
 
 @dataclass(frozen=True, slots=True)
-class Census:
+class NodeSurvey:
     """The nodes' answers."""
 
     at: float
     """Seconds since 1970."""
-    seen: list[Sighting]
+    seen: list[TreeRecord]
     awake: list[str]
     idle: list[str]
     """Nodes that run no job. Those that this job has left come last: they may be sick."""
     errors: dict[str, CwError]
 
-    def refuse_unclear(self, nodes: Iterable[str]) -> None:
+    def raise_agent_errors(self, nodes: Iterable[str]) -> None:
         """:raises CwError: one of these nodes is alive but can't answer, as with an old agent."""
         for node in nodes:
             if node in self.errors and not isinstance(self.errors[node], NodeUnreachableError):
                 raise self.errors[node]
 
 
-def census(job: str, cluster: Cluster, nodes: Iterable[str]) -> Census:
+def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey:
     """Takes `deadlines.SILENCE` at most."""
     at = time.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
@@ -41,30 +41,30 @@ def census(job: str, cluster: Cluster, nodes: Iterable[str]) -> Census:
             {n: partial(c.ask, "trees", {"job": job}, deadlines.SILENCE) for n, c in clients.items()}
         )
     told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-    return Census(
+    return NodeSurvey(
         at,
-        [Sighting(node, **tree) for node, answer in told.items() for tree in answer["trees"]],
+        [TreeRecord(node, **tree) for node, answer in told.items() for tree in answer["trees"]],
         list(told),
         sorted((node for node in told if told[node]["idle"]), key=lambda node: bool(told[node]["trees"])),
         {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
     )
 
 
-def undecided(jobs: ClusterJobs, job: str) -> list[str]:
+def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
     """The nodes of a move whose verdict we don't know."""
-    move = jobs.open_move(job)
+    move = jobs.open_migration(job)
     return move.nodes if move and not move.verdict else []
 
 
-def lost_nodes(jobs: ClusterJobs, job: ClusterJob, cluster: Cluster) -> list[str]:
+def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list[str]:
     """The nodes that give a reason to run `recover`. Changes nothing.
 
     :raises CwError: an agent is too old.
     """
-    moving = undecided(jobs, job.id)
-    found = census(job.id, cluster, [*job.nodes, *moving])
-    found.refuse_unclear(job.nodes)
-    loss = assess(job, found.seen, found.awake, moving)
+    moving = undecided_migration_nodes(jobs, job.id)
+    found = survey_nodes(job.id, cluster, [*job.nodes, *moving])
+    found.raise_agent_errors(job.nodes)
+    loss = assess_loss(job, found.seen, found.awake, moving)
     if not (loss.trees or loss.suspects) or jobs.find(job.id) != job:
         return []
     # During a start, move or restore, trees are missing for a good reason.

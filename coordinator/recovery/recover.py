@@ -13,43 +13,43 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-from cw_snapshot.coordinator.cluster.recoverable import Sources, sources
+from cw_snapshot.coordinator.cluster.recoverable import RecoverySources, recovery_sources
 from cw_snapshot.coordinator.lead.reports import RestoreReport
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import check_targets
-from cw_snapshot.coordinator.operations.executor import Progress
+from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
-from cw_snapshot.coordinator.records.operations.abort import end_takes_and_moves
-from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, Coroner, Inquest
+from cw_snapshot.coordinator.records.operations.abort import abort_takes_and_migrations
+from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
 from cw_snapshot.coordinator.recovery.lost_trees import (
-    Sighting,
+    TreeRecord,
     is_later,
     lineage,
-    orphans,
-    out_of_reach,
-    stale,
+    orphaned_trees,
+    stale_trees,
+    unreachable_trees,
 )
-from cw_snapshot.coordinator.recovery.node_survey import Census, census
-from cw_snapshot.coordinator.recovery.reports import RecoverReport, Stopwatch
-from cw_snapshot.coordinator.recovery.spares import Exchange
+from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, survey_nodes
+from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
+from cw_snapshot.coordinator.recovery.spares import NodeReplacement
 from cw_snapshot.coordinator.schedulers import scheduler_of
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
-_MOST_SNAPSHOTS = 3
+_MAX_SNAPSHOTS = 3
 """If as many fail, the nodes are more likely at fault."""
-_OLDER_MAY_DO = ("restore-aborted", "files-differ")
+_TRY_OLDER_SNAPSHOT = ("restore-aborted", "files-differ")
 """Files differ for good if the take has caught the job in mid-save (docs/guides/files.md)."""
-_FOR_STORE = timedelta(minutes=2)
+_SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
 
 class NothingToRecoverFromError(CwError):
@@ -63,7 +63,7 @@ class NothingToRecoverFromError(CwError):
     exit_code = ExitCode.NOT_FOUND
 
 
-class _OvertakenError(Exception):
+class _JobChangedError(Exception):
     """Another command has put a tree on a node since the inquest."""
 
 
@@ -90,18 +90,18 @@ class Recovery:
         request: RecoverRequest,
         settings: Settings,
         cluster: Cluster,
-        progress: Progress,
+        progress: ProgressSink,
         tell: Callable[[str], None],
     ) -> None:
         self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
         self._job, self._store = request.job, JobRecords(settings.state_dir)
         self._jobs = self._store.cluster
         self._known = self._jobs.find(self._job)
-        self._coroner = Coroner(
+        self._coroner = FailureDetector(
             self._job, self._jobs, cluster, settings, request.assume_dead, request.broken, tell
         )
         self._report = RecoverReport(request.job)
-        self._watch = Stopwatch(self._report, cluster, request.step_pattern)
+        self._watch = RecoveryTimer(self._report, cluster, request.step_pattern)
         self._refusals: list[str] = []
         """The scheduler's. They hold even if we start over."""
 
@@ -110,10 +110,10 @@ class Recovery:
         if self._request.plan_only:
             self._recover(self._coroner.wait_for_proof(timedelta()))
             return self._report
-        with audit.action(self._settings, "recover", job=self._job), self._jobs.returning(self._job):
+        with audit.action(self._settings, "recover", job=self._job), self._jobs.restart_lock(self._job):
             while True:
-                with suppress(_OvertakenError):
-                    restored = self._recover(self._inquest())
+                with suppress(_JobChangedError):
+                    restored = self._recover(self._detect_loss())
                     break
                 self._report = RecoverReport(self._job, notes=["another command has changed the job"])
                 self._watch.report = self._report
@@ -122,45 +122,45 @@ class Recovery:
             self._watch.await_first_step(restored)
         return self._report
 
-    def _inquest(self) -> Inquest:
+    def _detect_loss(self) -> NodeLossReport:
         found = self._coroner.wait_for_proof(self._request.wait)
-        if (found.loss.trees or found.loss.suspects) and self._clear_the_way(found):
+        if (found.loss.trees or found.loss.suspects) and self._resolve_pending_operations(found):
             found = self._coroner.wait_for_proof(self._request.wait)
         self._watch.lap("proof")
         return found
 
-    def _interrupt(self) -> None:
+    def _abort_operations(self) -> None:
         """End the job's takes and moves, which would wait long for the dead."""
-        ended = end_takes_and_moves(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
+        ended = abort_takes_and_migrations(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
         self._report.notes += [f"aborted {operation}" for operation in ended]
 
-    def _clear_the_way(self, found: Inquest) -> bool:
+    def _resolve_pending_operations(self, found: NodeLossReport) -> bool:
         """Returns whether to look again. The job may be whole, if only one side of a move has died, or if a
         restore has just finished.
 
         :raises BusyError: it is being started or restored.
         """
         before = self._jobs.find(self._job)
-        self._interrupt()
-        with self._jobs.alone(self._job):
-            move = self._jobs.open_move(self._job)
+        self._abort_operations()
+        with self._jobs.lock(self._job):
+            move = self._jobs.open_migration(self._job)
             if move is None or move.verdict or BY_LEASE in found.proofs.values():
                 return self._jobs.find(self._job) != before or not found.loss.suspects
             settle(self._jobs, move, self._cluster.only(found.census.awake), assume_dead=found.proofs)
         self._report.notes.append(f"settled the interrupted move {move.operation}")
         return True
 
-    def _recover(self, found: Inquest) -> RestoreReport | None:
+    def _recover(self, found: NodeLossReport) -> RestoreReport | None:
         job, report, plan_only = found.loss.job, self._report, self._request.plan_only
         report.notes += [f"{n} is no node of the job" for n in self._request.broken if n not in job.nodes]
         if not (found.loss.trees or found.loss.suspects):
-            self._end_stale(found)
+            self._kill_stale_trees(found)
             if (known := self._jobs.find(job.id)) and job.incarnation > known.incarnation:
                 where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
                 report.notes.append(
                     f"another machine has restored it as {where}: take and move it from there"
                 )
-            if alone := ", ".join(one.node for one in orphans(job, found.census.seen)):
+            if alone := ", ".join(one.node for one in orphaned_trees(job, found.census.seen)):
                 fix = f"`cw-snapshot stop {job.id}`, then restore it"
                 report.notes.append(
                     f"a part of the job has failed, and the rest still runs on {alone}: {fix}"
@@ -168,22 +168,22 @@ class Recovery:
             return None
         report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
         scheduler = scheduler_of(job, self._settings)
-        exchange = Exchange(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
+        exchange = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
         with self._sources(found) as offered:
             report.notes += offered.notes
             levels = {one.commit.snapshot: one.level for one in offered.snapshots}
-            commits = self._choose(found, [one.commit for one in offered.snapshots])
+            commits = self._choose_snapshots(found, [one.commit for one in offered.snapshots])
             self._watch.time_death(found)
             self._watch.lap("choice")
             dead, named = exchange.to_replace(self._request.broken, self._request.spares, found.census)
-            with exchange.of(dead, named, found.census, self._request.drain) as spares:
+            with exchange.acquire(dead, named, found.census, self._request.drain) as spares:
                 self._watch.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
                 report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(nodes)]
                 commit, restored = commits[0], None
                 if not plan_only:
-                    self._end_everywhere(found)
-                    self._forget_old_stop(found)
+                    self._kill_and_fence(found)
+                    self._clear_old_stop(found)
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                     self._note_running(restored)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
@@ -191,20 +191,20 @@ class Recovery:
         return restored
 
     @contextmanager
-    def _sources(self, found: Inquest) -> Iterator[Sources]:
+    def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
         """A slow store is worth the wait if what the caches have is of no use to this run."""
         job, awake = found.loss.job, found.census.awake
-        ask = partial(sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
+        ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
         with ask() as offered:
             commits = [one.commit for one in offered.snapshots]
             if not offered.notes or lineage(job, commits):
                 yield offered
                 return
-        with ask(_FOR_STORE) as offered:
+        with ask(_SLOW_STORE_TIMEOUT) as offered:
             yield offered
 
-    def _choose(self, found: Inquest, offered: Sequence[Commit]) -> list[Commit]:
-        commits, notes = lineage(found.loss.job, offered)[:_MOST_SNAPSHOTS], self._report.notes
+    def _choose_snapshots(self, found: NodeLossReport, offered: Sequence[Commit]) -> list[Commit]:
+        commits, notes = lineage(found.loss.job, offered)[:_MAX_SNAPSHOTS], self._report.notes
         if offered and offered[0] not in commits:
             notes.append(f"{offered[0].snapshot} is passed over: this run of the job did not come from it")
         # What only dead nodes had is known to nobody else.
@@ -220,8 +220,8 @@ class Recovery:
 
     # -- ending the old incarnation -----------------------------------------------------
 
-    def _end_stale(self, found: Inquest) -> None:
-        trees = stale(found.loss.job, found.census.seen)
+    def _kill_stale_trees(self, found: NodeLossReport) -> None:
+        trees = stale_trees(found.loss.job, found.census.seen)
         did = "still runs" if self._request.plan_only else "still ran, and was killed"
         self._report.notes += [
             f"{one.node}: tree {one.tree} of incarnation {one.incarnation} {did}" for one in trees
@@ -229,20 +229,20 @@ class Recovery:
         if not self._request.plan_only:
             self._kill(trees)
 
-    def _kill(self, trees: Sequence[Sighting]) -> None:
+    def _kill(self, trees: Sequence[TreeRecord]) -> None:
         with self._cluster.connect([one.node for one in trees]) as clients:
             ends = {
                 s: partial(clients[s.node].end, self._job, s.tree, timedelta(), s.incarnation) for s in trees
             }
             answers_of(ask_all(ends))
 
-    def _end_everywhere(self, found: Inquest) -> None:
+    def _kill_and_fence(self, found: NodeLossReport) -> None:
         """When this returns, no tree of the job runs anywhere."""
         job, safe_at, running = found.loss.job, 0.0, self._still_running(found.census)
-        self._jobs.note(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
+        self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
             left = leases.fence(job.id, job.incarnation, self._cluster).left
-            safe_at = time.monotonic() + max(left[tree] for tree in out_of_reach(found.loss, leased))
+            safe_at = time.monotonic() + max(left[tree] for tree in unreachable_trees(found.loss, leased))
         elif found.lease:
             with suppress(CwError):  # only in case a node was wrongly assumed dead
                 leases.fence(job.id, job.incarnation, self._cluster)
@@ -250,24 +250,24 @@ class Recovery:
         time.sleep(max(0.0, safe_at - time.monotonic()))
         self._watch.lap("stop")
 
-    def _still_running(self, then: Census) -> list[Sighting]:
+    def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
         """The store or the scheduler may have taken minutes, and ending incarnation 0 ends any."""
-        now = census(self._job, self._cluster, then.awake)
+        now = survey_nodes(self._job, self._cluster, then.awake)
         if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
-            raise _OvertakenError
+            raise _JobChangedError
         return [one for one in (*now.seen, *(s for s in then.seen if s.node not in now.awake)) if one.runs]
 
     # -- beginning the new one ----------------------------------------------------------
 
-    def _forget_old_stop(self, found: Inquest) -> None:
+    def _clear_old_stop(self, found: NodeLossReport) -> None:
         """We have stopped an earlier incarnation, and another machine has begun this one since."""
         if self._known and self._known.stop_asked:
-            with self._jobs.alone(self._job):
+            with self._jobs.lock(self._job):
                 if self._jobs.find(self._job) == self._known:
                     self._jobs.save(found.loss.job)
 
     def _restore_any(
-        self, found: Inquest, commits: Sequence[Commit], nodes: Sequence[str], offered: Sources
+        self, found: NodeLossReport, commits: Sequence[Commit], nodes: Sequence[str], offered: RecoverySources
     ) -> tuple[Commit, RestoreReport]:
         """Restore the newest snapshot that works. Each gets two tries before work is given up for it."""
         tries, notes = [commit for commit in commits for _ in range(2)], self._report.notes
@@ -277,13 +277,13 @@ class Recovery:
             try:
                 return commit, self._restore(found, commit, nodes, offered.repository)
             except CwError as error:
-                its_fault = error.exit_code is ExitCode.INTEGRITY or error.code in _OLDER_MAY_DO
+                its_fault = error.exit_code is ExitCode.INTEGRITY or error.code in _TRY_OLDER_SNAPSHOT
                 why = " ".join([error.message, *error.evidence[:1]])
                 damaged = its_fault and error.code != "files-differ" and commit not in tries
-                if damaged and commit in durable and offered.repository.trust_store(commit.snapshot):
+                if damaged and commit in durable and offered.repository.use_store_index(commit.snapshot):
                     notes.append(f"the cached copy of {commit.snapshot} can't be restored: {why}")
                     tries.insert(0, commit)
-                if not (its_fault and tries) or signal_behind(error):
+                if not (its_fault and tries) or causing_signal(error):
                     error.evidence += [*notes, "the job's surviving trees were ended"]
                     error.fix = _advice(error, self._job)
                     raise
@@ -291,7 +291,7 @@ class Recovery:
                     notes.append(f"the newer {commit.snapshot} can't be restored: {why}")
 
     def _restore(
-        self, found: Inquest, commit: Commit, nodes: Sequence[str], repository: Repository
+        self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], repository: Repository
     ) -> RestoreReport:
         known = self._jobs.find(self._job)
         everybody = {*self._cluster.nodes, *found.loss.suspects, *(known.nodes if known else ())}
@@ -305,7 +305,7 @@ class Recovery:
         deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
         while True:
             try:
-                site = AgentSite(self._store, self._settings, nodes, self._cluster)
+                site = ClusterExecutor(self._store, self._settings, nodes, self._cluster)
                 return restore(request, site, repository, self._progress)
             except CwError as error:
                 if error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
@@ -313,7 +313,7 @@ class Recovery:
                     request = replace(request, lease=timedelta())
                 elif error.code != "busy" or time.monotonic() > deadline:
                     raise
-            self._interrupt()  # a new take may have begun, or a node is still undoing one
+            self._abort_operations()  # a new take may have begun, or a node is still undoing one
             time.sleep(deadlines.HURRIED_ABORT.total_seconds())
 
     def _note_running(self, restored: RestoreReport) -> None:

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
-from cw_snapshot.coordinator.recovery.failure_detector import Inquest
+from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.storage.format.commit import Commit
 
 
@@ -38,7 +38,7 @@ class RecoverReport:
     notes: list[str] = field(default_factory=list)
 
 
-class Stopwatch:
+class RecoveryTimer:
     """Writes times and steps into a report. Without better evidence, the node died when this was made.
 
     :param pattern: finds step numbers in the job's log.
@@ -55,7 +55,7 @@ class Stopwatch:
         before, self._lapped = self._lapped, time.time()
         self.report.phase_seconds[phase] = round(self._lapped - before, 3)
 
-    def time_death(self, found: Inquest) -> None:
+    def time_death(self, found: NodeLossReport) -> None:
         """Call it before the survivors are ended: their logs are evidence."""
         job, report = found.loss.job, self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.census.awake}

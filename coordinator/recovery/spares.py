@@ -7,27 +7,27 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.jobs import vacant
+from cw_snapshot.coordinator.cluster.jobs import vacant_nodes
 from cw_snapshot.coordinator.migration.plan import NoSpareError
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.recovery.node_survey import Census, undecided
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.recovery.node_survey import NodeSurvey, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import Scheduler
 from cw_snapshot.errors import CwError
 
 
 @dataclass(frozen=True, slots=True)
-class Exchange:
+class NodeReplacement:
     """:param notes: gets what the scheduler refuses afterwards, when the job no longer depends on it."""
 
     job: ClusterJob
-    jobs: ClusterJobs
+    jobs: ClusterJobStore
     cluster: Cluster
     scheduler: Scheduler
     notes: list[str]
     plan_only: bool = False
 
     def to_replace(
-        self, broken: Sequence[str], named: Sequence[str], found: Census
+        self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
     ) -> tuple[list[str], list[str]]:
         """The nodes to give up, and the best of the `named` spares. A node that is back keeps its trees."""
         job, awake = self.job, found.awake
@@ -47,8 +47,8 @@ class Exchange:
         return dead, sorted(usable, key=lambda node: (node in drained, node not in found.idle))[: len(dead)]
 
     @contextmanager
-    def of(
-        self, old: Sequence[str], named: Sequence[str], found: Census, drain: str | None
+    def acquire(
+        self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, drain: str | None
     ) -> Iterator[dict[str, str]]:
         """A spare for each old node. In the end, the scheduler gets back whichever the job is not on.
 
@@ -66,21 +66,24 @@ class Exchange:
             yield dict(zip(old, new, strict=True))
         finally:
             if not self.plan_only:
-                self._return(old, new, drain)
+                self._release(old, new, drain)
 
-    def _return(self, old: Sequence[str], new: Sequence[str], drain: str | None) -> None:
-        used = [*(self.jobs.find(self.job.id) or self.job).nodes, *undecided(self.jobs, self.job.id)]
+    def _release(self, old: Sequence[str], new: Sequence[str], drain: str | None) -> None:
+        used = [
+            *(self.jobs.find(self.job.id) or self.job).nodes,
+            *undecided_migration_nodes(self.jobs, self.job.id),
+        ]
         if unused := [node for node in new if node not in used]:
-            with self._noting():
+            with self._errors_as_notes():
                 # A recovery on another machine may use our spare, and leaves no trace in our records.
-                self.scheduler.give_back(vacant(self.job.id, self.cluster.only(unused)))
+                self.scheduler.release(vacant_nodes(self.job.id, self.cluster.only(unused)))
         for node in old:
             if node not in used:
-                with self._noting():  # the next must still be drained
+                with self._errors_as_notes():  # the next must still be drained
                     self.scheduler.leave(node, drain)
 
     @contextmanager
-    def _noting(self) -> Iterator[None]:
+    def _errors_as_notes(self) -> Iterator[None]:
         try:
             yield
         except CwError as error:

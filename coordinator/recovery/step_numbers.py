@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import CwError
 
-USUAL = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
+DEFAULT_STEP_PATTERN = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
 _TAIL = 500
 """Lines; a crash may have added many."""
 _LONGEST = 18
@@ -65,5 +65,5 @@ def first_step(
             if block.ended:
                 break
             offset += block.data.rfind(b"\n") + 1
-            time.sleep(deadlines.LOOK.total_seconds())
+            time.sleep(deadlines.POLL.total_seconds())
     return None

@@ -15,9 +15,9 @@ from typing import Any
 
 from cw_snapshot.coordinator.policy.keeping import snapshots_of
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
-from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.catalog.bad_marks import distrust_packs, mark_bad
+from cw_snapshot.storage.catalog.bad_marks import mark_bad, quarantine_packs
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
@@ -27,7 +27,7 @@ from cw_snapshot.storage.read.reader import TreeReader
 _TRIES = 2
 """Attempts per snapshot when criu fails: memory may have been short."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
-NOT_NOW = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
+RETRY_LATER = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
 """The job is or may be running, or an agent is full, so another snapshot would fail the same way."""
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
@@ -38,13 +38,13 @@ _KEYS_AND_STATE = {
     "not-encrypted",
     "state-damaged",
 }
-_NOT_BY_US = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small", "start-refused"}
+_NOT_THE_SNAPSHOTS_FAULT = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small", "start-refused"}
 """The snapshot is not at fault: a newer version of cw-snapshot, a healthy disk, the right key, more memory
 or a repaired node can restore it. An older one would throw away work."""
 _MISSING = "object-missing"
 _REPAIRABLE = "chunk-missing"
 """Perhaps it is only the index that has lost them."""
-_DEAD = (ExitCode.ABORTED, ExitCode.INTERNAL)
+_RESTORE_FAILED = (ExitCode.ABORTED, ExitCode.INTERNAL)
 """The ways a restore can end without a running job, whatever the cause."""
 
 
@@ -81,7 +81,7 @@ class OtherOwnersSnapshotsError(CwError):
 
 
 @dataclass(slots=True)
-class Resumed:
+class ResumeResult:
     """What became of a job."""
 
     job: str
@@ -103,7 +103,7 @@ def resume(
     owner: str | None = None,
     *,
     strict: bool = False,
-) -> Resumed:
+) -> ResumeResult:
     """Restore the newest good snapshot of a job, if there is one.
 
     :param restore: brings a job back, or raises and leaves nothing behind.
@@ -114,16 +114,16 @@ def resume(
     :raises OtherOwnersSnapshotsError: see :func:`newest_good`.
     :raises StoreError: the store does not answer.
     """
-    found, refused, dead = Resumed(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
+    found, refused, dead = ResumeResult(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
     for ref in newest_good(repository, job, owner):
         try:
-            _try(restore, ref, tell)
+            _restore_with_retries(restore, ref, tell)
         except CwError as error:
             if (
-                signal_behind(error)
-                or error.code in NOT_NOW | _NOT_BY_US
+                causing_signal(error)
+                or error.code in RETRY_LATER | _NOT_THE_SNAPSHOTS_FAULT
                 or error.exit_code in (ExitCode.UNREACHABLE, ExitCode.NOT_PERMITTED, ExitCode.USAGE)
-                or (error.code == _MISSING and _is_all_here(repository, ref))
+                or (error.code == _MISSING and _is_complete(repository, ref))
             ):
                 raise
             if strict:
@@ -136,7 +136,7 @@ def resume(
                 with suppress(CwError):  # a full store, for example: an older one may be good all the same
                     mark_bad(repository, ref)
                     marked = True
-                    distrust_packs(repository, [error])
+                    quarantine_packs(repository, [error])
             else:
                 refused += [f"{ref.snapshot}: {error.message}", *error.evidence]
             failed = {
@@ -146,7 +146,7 @@ def resume(
                 "marked": marked,
             }
             found.failed.append(failed)
-            if error.exit_code in _DEAD or error.code == _REPAIRABLE:
+            if error.exit_code in _RESTORE_FAILED or error.code == _REPAIRABLE:
                 dead[ref] = failed
             tell(f"{ref.snapshot} can't be restored{', and is marked' if marked else ''}: {error}")
             continue
@@ -179,7 +179,7 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
     return [one.ref for one in reversed(found) if one.good and one.owner == owner]
 
 
-def _is_all_here(repository: Repository, ref: SnapshotRef) -> bool:
+def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
     """Whether we see everything a snapshot needs. If so, a node that does not is using another store, for
     example because a share is not mounted."""
     try:
@@ -190,12 +190,14 @@ def _is_all_here(repository: Repository, ref: SnapshotRef) -> bool:
     return True
 
 
-def _try(restore: Callable[[SnapshotRef], None], ref: SnapshotRef, tell: Callable[[str], None]) -> None:
+def _restore_with_retries(
+    restore: Callable[[SnapshotRef], None], ref: SnapshotRef, tell: Callable[[str], None]
+) -> None:
     for _ in range(_TRIES - 1):
         try:
             return restore(ref)
         except CwError as error:
-            if signal_behind(error) or error.exit_code is not ExitCode.ABORTED:
+            if causing_signal(error) or error.exit_code is not ExitCode.ABORTED:
                 raise
             tell(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
     return restore(ref)

@@ -11,25 +11,25 @@ from datetime import timedelta
 from typing import TypeVar
 
 from cw_snapshot.coordinator.settings import parse_duration
-from cw_snapshot.coordinator.signals import signal_behind
+from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 T = TypeVar("T")
 
-_LOOK = timedelta(milliseconds=200)
+_POLL_INTERVAL = timedelta(milliseconds=200)
 """How often to check whether the job still runs, and whether another thread got the signal."""
 _FIRST_FORECAST = timedelta(seconds=10)
 """Delay after the initial forecast. Jobs grow, most of them in their first minutes."""
 _FORECAST = timedelta(minutes=5)
 """The interval between forecasts doubles up to this limit."""
 _NEXT_TRY = timedelta(seconds=1)
-_MAY_PASS = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
+_TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
 """Failures that may not recur on the next take."""
 _ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
 
 
-def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
+def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]:
     """Whether a snapshot will be durable in time, and a message that says so.
 
     :param expected: seconds until it is durable; None if unknown.
@@ -46,7 +46,7 @@ def verdict(expected: float | None, grace: timedelta) -> tuple[bool, str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class PreemptionNotice:
     """A signal that comes some time before a node is taken away.
 
     :param tell: receives messages for the user.
@@ -58,7 +58,7 @@ class Notice:
     _came: threading.Event = field(default_factory=threading.Event)
 
     @classmethod
-    def parse(cls, name: str, grace: str, tell: Callable[[str], None]) -> Notice:
+    def parse(cls, name: str, grace: str, tell: Callable[[str], None]) -> PreemptionNotice:
         """Parse values such as `USR1` and `60s`.
 
         :raises UsageError: a value is invalid.
@@ -87,17 +87,17 @@ class Notice:
         forecast, distance = time.monotonic(), _FIRST_FORECAST
         while True:
             if time.monotonic() >= forecast:
-                fits, text = verdict(expected(), self.grace)
+                fits, text = grace_forecast(expected(), self.grace)
                 if fits != fitted:
                     self.tell(text)
                 fitted, forecast = fits, time.monotonic() + distance.total_seconds()
                 distance = min(2 * distance, _FORECAST)
-            if self._came.wait(_LOOK.total_seconds()):
+            if self._came.wait(_POLL_INTERVAL.total_seconds()):
                 return True
             if not runs():
                 return False
 
-    def insist(self, take: Callable[[], T]) -> T:
+    def retry_take(self, take: Callable[[], T]) -> T:
         """Retry the take during the grace period, as long as that may help.
 
         :raises CwError: why the last take did not succeed.
@@ -110,13 +110,13 @@ class Notice:
                 busy = isinstance(error, BusyError)
                 full = error.code == "limit"  # an agent has no room for the take yet
                 helps = busy or (
-                    (full or error.exit_code in _MAY_PASS)
+                    (full or error.exit_code in _TRANSIENT_FAILURES)
                     and error.code not in ("job-ended", "not-ended")
-                    and not signal_behind(error)
+                    and not causing_signal(error)
                 )
                 if not helps or time.monotonic() - begun >= self.grace.total_seconds():
                     raise
                 if error.message != told:
                     self.tell(f"{error.message} Trying again while the grace lasts")
                 told = error.message
-                time.sleep((_LOOK if busy else _NEXT_TRY).total_seconds())
+                time.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
-from cw_snapshot.coordinator.operations.executor import Quiet, Site
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import Executor, NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
@@ -24,33 +24,33 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.coordinator.records.jobs.termination import wait
-from cw_snapshot.coordinator.records.operation_records import ended_with
+from cw_snapshot.coordinator.records.operation_records import stopping_snapshot
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
-from cw_snapshot.snapshot.findings import label, together
+from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
-Tell = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Files:
+class FileOptions:
     """What `--files` asks for."""
 
     policy: FilePolicy
     folder: Path | None = None
 
 
-class Supervised(ABC):
+class SupervisedJob(ABC):
     """What can be done with the job."""
 
     request: StartRequest
     repository: Repository
     settings: Settings
-    files: Files
-    tell: Tell
+    files: FileOptions
+    tell: Log
     log_begin: int | None
     """Where in its log the output of this incarnation begins, in bytes; None: where the log ends now."""
 
@@ -59,12 +59,12 @@ class Supervised(ABC):
         return JobRecords(self.settings.state_dir)
 
     @property
-    def _given_up(self) -> list[str]:
+    def _assumed_dead(self) -> list[str]:
         """Nodes that count as dead if they don't answer."""
         return []
 
     @abstractmethod
-    def _site(self, *, running: bool) -> Site:
+    def _site(self, *, running: bool) -> Executor:
         """Where it is `running`, or else where to restore it."""
 
     @abstractmethod
@@ -75,9 +75,9 @@ class Supervised(ABC):
         """Bring it back, or raise and leave nothing behind."""
         files, start = self.files, self.request
         request = RestoreRequest(
-            ref, files.policy, files.folder, self._given_up, lease=start.lease, findings=start.findings
+            ref, files.policy, files.folder, self._assumed_dead, lease=start.lease, findings=start.findings
         )
-        report = restore(request, self._site(running=False), self.repository, Quiet())
+        report = restore(request, self._site(running=False), self.repository, NoProgress())
         self.log_begin = report.log_begin
         for line in report.notes:
             self.tell(f"note: {line}")
@@ -94,7 +94,7 @@ class Supervised(ABC):
     def runs(self) -> bool:
         """Whether the whole job is running. Must be cheap: it is called several times a second."""
 
-    def expected(self) -> float | None:
+    def expected_durable_seconds(self) -> float | None:
         """After how many seconds a snapshot would be durable, as far as that is known."""
         try:
             return self._site(running=True).expected_durable(self._take)
@@ -107,8 +107,8 @@ class Supervised(ABC):
 
     def save(self) -> str:
         """Take it, and end it once that is durable; returns the snapshot's id."""
-        report = take(self._take, self._site(running=True), self.repository, Quiet())
-        for finding in together(report.findings):
+        report = take(self._take, self._site(running=True), self.repository, NoProgress())
+        for finding in merge_similar(report.findings):
             self.tell(f"{label(finding)}: {finding}")
         for remark in report.notes:
             self.tell(f"WARNING: {remark}")
@@ -124,18 +124,18 @@ class Supervised(ABC):
 
 
 @dataclass(slots=True)
-class OnThisNode(Supervised):
+class SupervisedLocalJob(SupervisedJob):
     """A job of this node."""
 
     request: StartRequest
     repository: Repository
     settings: Settings
-    files: Files
-    tell: Tell
+    files: FileOptions
+    tell: Log
     log_begin: int | None = 0
 
-    def _site(self, *, running: bool) -> Site:
-        return ThisMachine(self._store, self.settings)
+    def _site(self, *, running: bool) -> Executor:
+        return LocalExecutor(self._store, self.settings)
 
     def refuse_if_running(self) -> None:
         self._store.refuse_if_running(self.request.job)
@@ -160,7 +160,7 @@ class OnThisNode(Supervised):
         view = wait(self._store, self.request.job)
         self.tell(f"{self.request.job} {view.describe()}")
         if view.signal == signal.SIGKILL and (
-            saved := ended_with(self.settings.state_dir, view.record.id, view.record.started)
+            saved := stopping_snapshot(self.settings.state_dir, view.record.id, view.record.started)
         ):
             self.tell(f"it was saved as {saved}")
             return int(ExitCode.AGAIN)

@@ -11,37 +11,42 @@ from typing import Any
 from cw_snapshot.coordinator.cluster import jobs, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
-from cw_snapshot.coordinator.operations.executor import Site
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
-from cw_snapshot.coordinator.records.operation_records import ended_with, folder_of, running_restore
+from cw_snapshot.coordinator.records.operation_records import (
+    operations_dir,
+    running_restore,
+    stopping_snapshot,
+)
 from cw_snapshot.coordinator.records.operations.abort import abort
-from cw_snapshot.coordinator.resume.supervised import Files, Supervised, Tell
+from cw_snapshot.coordinator.resume.supervised import FileOptions, Log, SupervisedJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.repository import Repository
 
 
 @dataclass(slots=True)
-class OnNodes(Supervised):
+class SupervisedClusterJob(SupervisedJob):
     """A job on several nodes."""
 
     request: StartRequest
     repository: Repository
     settings: Settings
-    files: Files
+    files: FileOptions
     cluster: Cluster
     nodes: Sequence[str]
-    tell: Tell
+    tell: Log
     started_again: bool
     """The scheduler requeued it. Surviving trees are stopped, and unreachable nodes outside the new
     allocation count as dead. Slow ones don't: the scheduler has not ended their trees."""
     log_begin: int | None = 0
-    _runs: jobs.StillRuns | None = None
+    _runs: jobs.RunningCheck | None = None
 
     @property
     def _job(self) -> ClusterJob:
@@ -51,11 +56,13 @@ class OnNodes(Supervised):
         return found
 
     @property
-    def _given_up(self) -> list[str]:
+    def _assumed_dead(self) -> list[str]:
         return [n for n in self.cluster.nodes if n not in self.nodes] if self.started_again else []
 
-    def _site(self, *, running: bool) -> Site:
-        return AgentSite(self._store, self.settings, self._job.nodes if running else self.nodes, self.cluster)
+    def _site(self, *, running: bool) -> Executor:
+        return ClusterExecutor(
+            self._store, self.settings, self._job.nodes if running else self.nodes, self.cluster
+        )
 
     def refuse_if_running(self) -> None:
         job = self.request.job
@@ -64,15 +71,15 @@ class OnNodes(Supervised):
             for node, _ in jobs.end(job, [], self.cluster, deadlines.STOP_GRACE):
                 self.tell(f"{job} still ran on {node}, since before it was queued again; it was ended")
         known = self._store.cluster.find(job)
-        jobs.refuse_if_running(job, known.may_run_on if known else [], self.cluster, self._given_up)
+        jobs.refuse_if_running(job, known.may_run_on if known else [], self.cluster, self._assumed_dead)
 
     def _await_slow_nodes(self) -> None:
         job, told = self.request.job, ""
         deadline = time.monotonic() + deadlines.SLOW_NODE.total_seconds()
-        while slow := jobs.ask_patiently(job, self.cluster)[1]:
+        while slow := jobs.describe_nodes_patiently(job, self.cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if time.monotonic() > deadline:
-                raise jobs.NodesMayRunJobError(job=job, evidence=evidence)
+                raise NodesMayRunJobError(job=job, evidence=evidence)
             if told != (told := f"waiting, since {job} may still run on {'; '.join(evidence)}"):
                 self.tell(told)
 
@@ -86,24 +93,24 @@ class OnNodes(Supervised):
         return {name: getattr(job, name) for name in ("incarnation", "command", "nodes", "start_findings")}
 
     def runs(self) -> bool:
-        self._runs = self._runs or jobs.StillRuns(self._store.cluster, self._job, self.cluster)
+        self._runs = self._runs or jobs.RunningCheck(self._store.cluster, self._job, self.cluster)
         return self._runs()
 
     def end(self) -> None:
         """The agents would keep the job after its allocation has ended, so a recovery must give way."""
-        self._store.cluster.keep_down(self._job)
+        self._store.cluster.mark_stop_requested(self._job)
         if restoring := running_restore(self.settings.state_dir, self.request.job):
             with suppress(CwError):  # it has just ended
-                abort(folder_of(self.settings.state_dir) / restoring)
+                abort(operations_dir(self.settings.state_dir) / restoring)
             # The first may have gone to the record that the restore was about to replace.
-            self._store.cluster.keep_down(self._job)
+            self._store.cluster.mark_stop_requested(self._job)
         jobs.end(self.request.job, self._job.nodes, self.cluster, deadlines.STOP_GRACE)
 
     def wait(self) -> int:
         ended = wait.wait(self.settings.state_dir, self._job, self.cluster, self.tell)
         self.tell(f"{self.request.job} has ended on all its nodes")
         if ended.exit_code and (
-            saved := ended_with(self.settings.state_dir, self.request.job, self._job.started)
+            saved := stopping_snapshot(self.settings.state_dir, self.request.job, self._job.started)
         ):
             self.tell(f"it was saved as {saved}")
             return int(ExitCode.AGAIN)

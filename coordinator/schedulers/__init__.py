@@ -18,6 +18,6 @@ def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
     :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
     """
     plain = PlainScheduler.of(job, settings)
-    if settings.ask_slurm and slurm_allocation.JOB in job.labels:
+    if settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
         return SlurmScheduler(plain, settings.spare_timeout)
     return plain

@@ -32,7 +32,7 @@ class NodeStatesError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Marks:
+class NodeStateFiles:
     """The folder of node states. It need not exist."""
 
     folder: Path

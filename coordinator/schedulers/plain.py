@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers.node_state_files import Marks
+from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.settings import Settings, SettingsError
 from cw_snapshot.coordinator.trusted_paths import check_file
@@ -30,7 +30,7 @@ class PlainScheduler(Scheduler):
     """Hands out idle nodes that are in service."""
 
     job: ClusterJob
-    marks: Marks
+    marks: NodeStateFiles
     pool: Sequence[str] | None = None
     """The only nodes that may be spares; None for any."""
 
@@ -39,7 +39,7 @@ class PlainScheduler(Scheduler):
         """:raises SettingsError: the cluster file's `spares` or `node_states` can't be used."""
         path, folder = settings.cluster, settings.state_dir / "node-states"
         if path is None:
-            return cls(job, Marks(folder))
+            return cls(job, NodeStateFiles(folder))
         try:
             check_file(path)
             data = read_cluster_file(path)
@@ -51,7 +51,7 @@ class PlainScheduler(Scheduler):
             nodes = set(data.get("nodes", ()))
             if unknown := [node for node in pool or () if not isinstance(node, str) or node not in nodes]:
                 raise ValueError(f"spares: {unknown[0]!r} is not among the nodes")
-            return cls(job, Marks(path.parent / given_path(states)), pool)
+            return cls(job, NodeStateFiles(path.parent / given_path(states)), pool)
         except (OSError, ValueError, TypeError, AttributeError) as error:
             raise SettingsError(evidence=[f"{path}: {error}"]) from error
 
@@ -61,7 +61,7 @@ class PlainScheduler(Scheduler):
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
         fit, unfit = [], [f"{node}: busy or silent" for node in self.pool or () if node not in idle]
         for node in (node for node in idle if node not in self.job.nodes):
-            if flaw := self.flaw(node, self.pool):
+            if flaw := self.unfit_reason(node, self.pool):
                 unfit.append(f"{node}: {flaw}")
             else:
                 fit.append(node)
@@ -70,7 +70,7 @@ class PlainScheduler(Scheduler):
             raise NoSparesError(job=self.job.id, count=count, found=len(fit), evidence=evidence)
         return fit[:count]
 
-    def flaw(self, node: str, pool: Sequence[str] | None) -> str:
+    def unfit_reason(self, node: str, pool: Sequence[str] | None) -> str:
         """Why an idle node can't be a spare; empty if it can."""
         state = self.marks.state(node)
         if state.off or state.draining:
@@ -82,7 +82,7 @@ class PlainScheduler(Scheduler):
             if state.off or state.draining:
                 raise NodeOutOfServiceError(node=node, reason=state.reason, folder=self.marks.folder)
 
-    def give_back(self, nodes: Sequence[str]) -> None:
+    def release(self, nodes: Sequence[str]) -> None:
         """Nothing was reserved."""
 
     def leave(self, node: str, reason: str | None) -> None:

@@ -50,7 +50,7 @@ class Scheduler(ABC):
         """Get the spares that the user has named."""
 
     @abstractmethod
-    def give_back(self, nodes: Sequence[str]) -> None:
+    def release(self, nodes: Sequence[str]) -> None:
         """Return spares that this object got and the job did not use."""
 
     @abstractmethod

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.schedulers import slurm_client as client
 from cw_snapshot.coordinator.schedulers.plain import PlainScheduler
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
-from cw_snapshot.coordinator.trusted_paths import warn
+from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -43,7 +43,7 @@ class SlurmScheduler(Scheduler):
 
     def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
         self._plain, self._job, self._limit = plain, plain.job, limit
-        self._number = self._job.labels[slurm_allocation.JOB]
+        self._number = self._job.labels[slurm_allocation.JOB_LABEL]
         self._added: list[str] = []
         self._verified = False
         """The allocation was seen to hold a node of the job; it may give them all up afterwards."""
@@ -55,22 +55,22 @@ class SlurmScheduler(Scheduler):
         except client.SlurmRefusedError as error:
             if not any(state.off for node, state in states.items() if node in self._job.nodes):
                 raise
-            warn(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
+            warn_once(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
             return states
         for node, state in states.items():
-            if (one := known.get(node)) and one.withdrawn:
+            if (one := known.get(node)) and one.out_of_service:
                 states[node] = replace(state, draining=True, reason=state.reason or one.reason or one.state)
         return states
 
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
         others = [node for node in idle if node not in self._job.nodes]
-        return self._get(count, others, self._plain.pool, plan_only=plan_only)
+        return self._acquire(count, others, self._plain.pool, plan_only=plan_only)
 
     def claim(self, nodes: Sequence[str]) -> None:
         named = list(dict.fromkeys(nodes))
-        self._get(len(named), named, None, plan_only=False)
+        self._acquire(len(named), named, None, plan_only=False)
 
-    def give_back(self, nodes: Sequence[str]) -> None:
+    def release(self, nodes: Sequence[str]) -> None:
         if added := [node for node in nodes if node in self._added]:
             client.shrink(self._allocation()[0], added)
 
@@ -79,7 +79,7 @@ class SlurmScheduler(Scheduler):
         if node not in held:  # Slurm has dropped it
             return
         one, mark = client.nodes().get(node), self._plain.marks.state(node)
-        withdrawn = one is not None and one.withdrawn
+        withdrawn = one is not None and one.out_of_service
         if reason is None and (mark.off or mark.draining):
             reason = mark.reason  # or Slurm would give it to the next job
         if reason is not None and not withdrawn:  # an administrator's reason stays
@@ -116,14 +116,14 @@ class SlurmScheduler(Scheduler):
             job=self._job.id, number=self._number, why=why, otherwise=client.WITHOUT_SLURM
         )
 
-    def _get(
+    def _acquire(
         self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
     ) -> list[str]:
         (found, held), known = self._allocation(), client.nodes()
         if found.batch_host and self._plain.marks.state(found.batch_host).off:
             raise self._unusable(f"its batch script has died with {found.batch_host}")
         flaws = {
-            node: self._flaw(node, known.get(node), found.partition, None if node in held else pool)
+            node: self._unfit_reason(node, known.get(node), found.partition, None if node in held else pool)
             for node in offered
         }
         fit = [node for node in offered if not flaws[node]]
@@ -144,10 +144,12 @@ class SlurmScheduler(Scheduler):
         self._added += added
         return own + added
 
-    def _flaw(self, node: str, one: SlurmNode | None, partition: str, pool: Sequence[str] | None) -> str:
+    def _unfit_reason(
+        self, node: str, one: SlurmNode | None, partition: str, pool: Sequence[str] | None
+    ) -> str:
         """Why a node can't be a spare; empty if it can."""
         if one is None or partition not in one.tiers:
             return f"not in partition {partition}, and Slurm expands a job only within its partition"
-        if one.withdrawn or one.has("not_responding"):
+        if one.out_of_service or one.has("not_responding"):
             return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
-        return self._plain.flaw(node, pool)
+        return self._plain.unfit_reason(node, pool)

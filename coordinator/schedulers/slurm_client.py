@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.schedulers import slurm_output
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
 
-ANSWER = timedelta(seconds=15)
+COMMAND_TIMEOUT = timedelta(seconds=15)
 """A little more than Slurm's default MessageTimeout, so that a command can say what is wrong."""
 _INHERITED = ("PATH", "LD_LIBRARY_PATH", "SLURM_CONF", "SLURM_CONF_SERVER")
 """Other variables filter squeue's output, change what salloc asks for, or are root's secrets."""
@@ -32,7 +32,8 @@ _FIXES = {
         "own; see docs/guides/failures.md."
     ),
     "Unable to allocate": (
-        "free a node of the job's partition, or raise the setting `spare_timeout`; see docs/guides/failures.md."
+        "free a node of the job's partition, or raise the setting `spare_timeout`; "
+        "see docs/guides/failures.md."
     ),
 }
 _T = TypeVar("_T")
@@ -59,7 +60,7 @@ def _environment() -> dict[str, str]:
 
 
 def run(
-    what: str, *words: str, limit: timedelta = ANSWER, cwd: str = "/", **how: Any
+    what: str, *words: str, limit: timedelta = COMMAND_TIMEOUT, cwd: str = "/", **how: Any
 ) -> subprocess.CompletedProcess[str]:
     """:param what: completes "Slurm did not".
     :raises SlurmRefusedError: with the command's own words."""
@@ -146,7 +147,7 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
     # As the job's user, whose limits then apply.
     user: dict[str, Any] = {"user": target.uid, "group": target.gid, "extra_groups": []} if target.uid else {}
     with _cancelled_afterwards(name) as group:
-        run(what, *words, limit=limit + ANSWER, process_group=group, **user)
+        run(what, *words, limit=limit + COMMAND_TIMEOUT, process_group=group, **user)
         extra = job(f"--name={name}", f"--user={target.uid}")
         got = nodes_of(extra)
         what = f"add {', '.join(got)} to job {target.number}"
@@ -191,4 +192,4 @@ def _cancelled_afterwards(name: str) -> Iterator[int]:
         word = b"finished\n"
     finally:
         with suppress(subprocess.TimeoutExpired):  # it keeps trying
-            watchdog.communicate(word, timeout=ANSWER.total_seconds())
+            watchdog.communicate(word, timeout=COMMAND_TIMEOUT.total_seconds())

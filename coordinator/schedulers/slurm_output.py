@@ -111,7 +111,7 @@ class SlurmNode:
         return any(flag in flags for flag in re.findall(r"\w+", self.state))
 
     @property
-    def withdrawn(self) -> bool:
+    def out_of_service(self) -> bool:
         """Slurm wants no job there. No state proves that a node is off: DOWN says that slurmd is silent, and
         POWERED_DOWN that SuspendTimeout has passed, whatever SuspendProgram did (slurm.conf(5))."""
         return self.has("down", "drain", "fail")

@@ -9,7 +9,7 @@ from typing import Any
 
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
-from cw_snapshot.coordinator.shares.slots import Limit, Slots
+from cw_snapshot.coordinator.shares.slots import SlotCounter, SlotLimit
 
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}
@@ -21,25 +21,25 @@ class CallLimiter:
     """The calls under way in one agent. Thread-safe."""
 
     def __init__(self) -> None:
-        self._slots, self._lock = Slots(), threading.Lock()
+        self._slots, self._lock = SlotCounter(), threading.Lock()
 
     @contextmanager
-    def answering(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:
+    def counting(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:
         """Count a call while it lasts, unless it is root's.
 
         :param call: the method's name, or the topic of a question.
         :raises LimitError: its owner has too many of that kind.
         """
-        uid = caller_context.ordinary_user(caller)
+        uid = caller_context.ordinary_uid(caller)
         owner = caller.get("owner", ROOT) if uid is None else of_uid(uid)
         if owner == ROOT or call in _UNLIMITED:
             yield
             return
-        limit = Limit(f"{_KINDS.get(call, 'other calls')} of an owner on a node", EACH, TOTAL)
+        limit = SlotLimit(f"{_KINDS.get(call, 'other calls')} of an owner on a node", EACH, TOTAL)
         with self._lock:
-            self._slots.take(limit, owner)
+            self._slots.acquire(limit, owner)
         try:
             yield
         finally:
             with self._lock:
-                self._slots.give_back(limit, owner)
+                self._slots.release(limit, owner)

@@ -20,13 +20,13 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter, Slots
+from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.sandboxes import creator_of
 
-QUEUED = Limit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
-OPENING = Limit("requests of a caller that are being read", 16, 128)
+QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at the same moment.")
+OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
 REQUEST_SECONDS = 30.0
 _CHANNEL = "CW_AGENT_SLOTS_FD"
 """Names the descriptor on which a connection's process claims its slot."""
@@ -34,23 +34,23 @@ _MESSAGE = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SocketLimits:
     """The limits of one socket."""
 
-    kinds: Mapping[str, Limit]
+    kinds: Mapping[str, SlotLimit]
     refusal: Callable[[LimitError], Sequence[bytes]]
     """The packets that tell a client of a limit, whatever it has asked."""
     rate: RateLimiter | None = None
-    container: Limit | None = None
+    container: SlotLimit | None = None
     """For all connections of one container."""
 
 
-def too_late() -> LimitError:
+def request_timeout_error() -> LimitError:
     fix = "run the command again; a client must send its request at once."
     return LimitError("time for a request", f"{REQUEST_SECONDS:g} s", "no whole request yet", fix)
 
 
-def claim(kind: str, owner: str | None = None) -> None:
+def claim_slot(kind: str, owner: str | None = None) -> None:
     """In a connection's process, once: take a slot of a kind, until the process that the agent started ends.
 
     :param owner: whose slot; None for the caller's.
@@ -72,7 +72,7 @@ def caller_of(pid: int, uid: int) -> str:
     if (maker := creator_of(pid)) is not None:
         return of_uid(maker) if maker else _cgroups(pid)
     space = procfs.namespace(pid, "pid")
-    return of_uid(uid) if space == procfs.our_space() else f"pid namespace {space}"
+    return of_uid(uid) if space == procfs.own_pid_namespace() else f"pid namespace {space}"
 
 
 def _cgroups(pid: int) -> str:
@@ -80,14 +80,14 @@ def _cgroups(pid: int) -> str:
 
 
 @dataclass(eq=False, slots=True)
-class _Connection:
+class _ClientConnection:
     client: socket.socket
     caller: str
-    held: list[tuple[Limit, str]] = field(default_factory=list)
+    held: list[tuple[SlotLimit, str]] = field(default_factory=list)
     """The last one is that of its stage."""
 
 
-class Connections:
+class ConnectionServer:
     """Serves one listening socket.
 
     :param command: runs for each connection, with its descriptor as a last argument.
@@ -98,15 +98,15 @@ class Connections:
         self,
         command: Sequence[str],
         environment: Mapping[str, str],
-        limits: Limits,
+        limits: SocketLimits,
         identify: Callable[[socket.socket], tuple[int, int, int]],
     ) -> None:
         self._command, self._environment = command, environment
         self._limits, self._identify = limits, identify
-        self._slots, self._events = Slots(), selectors.DefaultSelector()
-        self._silent: dict[_Connection, float] = {}
+        self._slots, self._events = SlotCounter(), selectors.DefaultSelector()
+        self._silent: dict[_ClientConnection, float] = {}
         """Each with its deadline; the earliest first."""
-        self._ready: list[_Connection] = []
+        self._ready: list[_ClientConnection] = []
 
     def serve(self, listener: socket.socket) -> None:
         """Never returns. The processes are children of the calling thread."""
@@ -117,7 +117,7 @@ class Connections:
                 key.data()
             while self._silent and self._silent[oldest := next(iter(self._silent))] <= time.monotonic():
                 self._stop_listening(oldest)
-                self._close(oldest, too_late())
+                self._close(oldest, request_timeout_error())
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -125,16 +125,16 @@ class Connections:
         except OSError:  # out of descriptors or memory
             time.sleep(0.1)
             return
-        one, limits = _Connection(client, ""), self._limits
+        one, limits = _ClientConnection(client, ""), self._limits
         try:
             pid, uid, _ = self._identify(client)
             one.caller = caller_of(pid, uid)
             if limits.rate:
                 limits.rate.count(one.caller, time.monotonic())
             if limits.container and pid:
-                self._take(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
-            self._take(one, QUEUED, one.caller)
-            self._events.register(client, selectors.EVENT_READ, partial(self._has_sent, one))
+                self._acquire(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
+            self._acquire(one, QUEUED, one.caller)
+            self._events.register(client, selectors.EVENT_READ, partial(self._on_readable, one))
         except LimitError as error:
             self._close(one, error)
         except (OSError, procfs.ProcessGoneError):
@@ -142,7 +142,7 @@ class Connections:
         else:
             self._silent[one] = time.monotonic() + REQUEST_SECONDS
 
-    def _has_sent(self, one: _Connection) -> None:
+    def _on_readable(self, one: _ClientConnection) -> None:
         self._stop_listening(one)
         if self._slots.has_room(OPENING, one.caller):
             self._start(one)
@@ -155,7 +155,7 @@ class Connections:
                 self._ready.remove(one)
                 self._start(one)
 
-    def _start(self, one: _Connection) -> None:
+    def _start(self, one: _ClientConnection) -> None:
         self._advance(one, OPENING, one.caller)
         try:
             with ExitStack() as undo:
@@ -174,8 +174,8 @@ class Connections:
                 ended = os.pidfd_open(process.pid)
                 undo.callback(os.close, ended)
                 for fd, handle in (
-                    (ours.fileno(), partial(self._claims, one, ours)),
-                    (ended, partial(self._ended, one, undo_later := ExitStack())),
+                    (ours.fileno(), partial(self._on_claim, one, ours)),
+                    (ended, partial(self._on_exit, one, undo_later := ExitStack())),
                 ):
                     self._events.register(fd, selectors.EVENT_READ, handle)
                     undo.callback(self._forget, fd)
@@ -183,7 +183,7 @@ class Connections:
         except OSError:  # out of descriptors, tasks or memory
             self._close(one)
 
-    def _claims(self, one: _Connection, channel: socket.socket) -> None:
+    def _on_claim(self, one: _ClientConnection, channel: socket.socket) -> None:
         if channel.fileno() < 0:  # its process has ended in the same round
             return
         self._forget(channel.fileno())
@@ -198,20 +198,20 @@ class Connections:
             channel.send(json.dumps(refusal).encode())
         self._start_ready()
 
-    def _ended(self, one: _Connection, resources: ExitStack) -> None:
+    def _on_exit(self, one: _ClientConnection, resources: ExitStack) -> None:
         resources.close()
         self._close(one)
         self._start_ready()
 
-    def _take(self, one: _Connection, limit: Limit, owner: str) -> None:
-        self._slots.take(limit, owner)
+    def _acquire(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        self._slots.acquire(limit, owner)
         one.held.append((limit, owner))
 
-    def _advance(self, one: _Connection, limit: Limit, owner: str) -> None:
-        self._take(one, limit, owner)
-        self._slots.give_back(*one.held.pop(-2))
+    def _advance(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        self._acquire(one, limit, owner)
+        self._slots.release(*one.held.pop(-2))
 
-    def _stop_listening(self, one: _Connection) -> None:
+    def _stop_listening(self, one: _ClientConnection) -> None:
         del self._silent[one]
         self._forget(one.client.fileno())
 
@@ -219,10 +219,10 @@ class Connections:
         with suppress(KeyError):
             self._events.unregister(fd)
 
-    def _close(self, one: _Connection, why: LimitError | None = None) -> None:
+    def _close(self, one: _ClientConnection, why: LimitError | None = None) -> None:
         with suppress(OSError):
             for packet in self._limits.refusal(why) if why else ():
                 one.client.send(packet, socket.MSG_DONTWAIT)
         one.client.close()
         while one.held:
-            self._slots.give_back(*one.held.pop())
+            self._slots.release(*one.held.pop())

@@ -21,7 +21,7 @@ _NUMBER = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class MemoryClaim:
     """What another take may be using."""
 
     owner: str
@@ -30,7 +30,7 @@ class Claim:
     size: int
 
 
-def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[Claim]) -> int:
+def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryClaim]) -> int:
     """Bytes for one take. A budget is split evenly among owners, and an owner's part among their takes. What
     others still claim beyond their part comes later.
     """
@@ -88,7 +88,7 @@ class MemoryShare:
     def _allowance(self) -> int:
         return allowance(self._owner, self._budgets, list(self._others()))
 
-    def _others(self) -> Iterator[Claim]:
+    def _others(self) -> Iterator[MemoryClaim]:
         for path in self._path.parent.glob(f"{_PREFIX}*"):
             if path == self._path:
                 continue
@@ -98,6 +98,6 @@ class MemoryShare:
                 except BlockingIOError:
                     data = file.read()
                     owner, budgets, *_ = json.loads(data[_NUMBER:])
-                    yield Claim(owner, budgets, int.from_bytes(data[:_NUMBER]))
+                    yield MemoryClaim(owner, budgets, int.from_bytes(data[:_NUMBER]))
                 else:
                     path.unlink()

@@ -8,7 +8,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import LimitError
 
 
-def refuse_one_more(settings: Settings, owner: str, job: str = "") -> None:
+def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
     """Before a start or restore. Those that begin at the same moment don't count each other. Root has no
     limit, and pods have their cluster's.
 

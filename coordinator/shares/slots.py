@@ -11,7 +11,7 @@ _MINUTE = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class SlotLimit:
     """How many of one kind may be held at once. An owner who holds none always gets one."""
 
     name: str
@@ -21,18 +21,18 @@ class Limit:
     fix: str = "try again when one of them has ended."
 
 
-class Slots:
+class SlotCounter:
     """What is held. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._held: Counter[tuple[Limit, str]] = Counter()
-        self._totals: Counter[Limit] = Counter()
+        self._held: Counter[tuple[SlotLimit, str]] = Counter()
+        self._totals: Counter[SlotLimit] = Counter()
 
-    def has_room(self, limit: Limit, owner: str) -> bool:
+    def has_room(self, limit: SlotLimit, owner: str) -> bool:
         held = self._held[limit, owner]
         return not held or (held < limit.each and (limit.total is None or self._totals[limit] < limit.total))
 
-    def take(self, limit: Limit, owner: str) -> None:
+    def acquire(self, limit: SlotLimit, owner: str) -> None:
         """:raises LimitError: there is no room."""
         if not self.has_room(limit, owner):
             if (held := self._held[limit, owner]) >= limit.each:
@@ -42,7 +42,7 @@ class Slots:
         self._held[limit, owner] += 1
         self._totals[limit] += 1
 
-    def give_back(self, limit: Limit, owner: str) -> None:
+    def release(self, limit: SlotLimit, owner: str) -> None:
         self._totals[limit] -= 1
         self._held[limit, owner] -= 1
         if not self._held[limit, owner]:

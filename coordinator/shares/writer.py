@@ -13,7 +13,7 @@ from cw_snapshot.storage.write.writer import TreeWriter
 RENEW_SECONDS = 0.2
 
 
-class SharingWriter(TreeWriter):
+class MemorySharingWriter(TreeWriter):
     """Call :meth:`share` before the first stream."""
 
     _sharing: threading.Thread | None = None
@@ -21,7 +21,7 @@ class SharingWriter(TreeWriter):
     def share(self, owner: str, budgets: Mapping[str, int]) -> None:
         """Keep within an owner's share of these budgets from now on."""
         try:
-            share = MemoryShare(work_folder.our_home(), owner, budgets)
+            share = MemoryShare(work_folder.private_base_folder(), owner, budgets)
         except (OSError, work_folder.UnsafeTmpfsError):  # a take's preflight reports that; a copy can go on
             return
         self._closed = threading.Event()

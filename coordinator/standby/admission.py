@@ -6,19 +6,19 @@ from collections.abc import Sequence
 
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError, is_named_for, prefixes
+from cw_snapshot.coordinator.records.jobs.ids import NameNotYoursError, id_prefixes, is_named_for
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.records.jobs.user_view import keeps_id
+from cw_snapshot.coordinator.records.jobs.user_view import blocks_id
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
-from cw_snapshot.coordinator.standby.client import Caller
+from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.job_ids import may_claim
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.containers.preflight_checks import obstacles
+from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.catalog.repository import Repository
 
 
-class JobIdTakenError(CwError):
+class ContainerJobIdTakenError(CwError):
     """The job id {job} belongs to another owner than this container's, {owner}.
 
     Fix: choose another --job-id.
@@ -38,7 +38,7 @@ class ContainerHasJobError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-class AgentAloneError(CwError):
+class StandaloneAgentError(CwError):
     """This node's agent knows no other nodes, so it can't serve a job of {trees} containers.
 
     Fix: start every agent with --node, --listen and the setting `cluster` (docs/guides/containers.md).
@@ -58,7 +58,7 @@ class ContainerUnprotectableError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def admit(caller: Caller) -> None:
+def admit(caller: StandbyClient) -> None:
     """Check a standby against what its node knows.
 
     :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: not served.
@@ -69,36 +69,40 @@ def admit(caller: Caller) -> None:
     if (bound := caller.standbys.bind(caller.container.init, job)) != job:
         raise ContainerHasJobError(job=job, bound=bound)
     views = [store.find(job) for store in (caller.records, caller.store) if store.knows(job)]
-    if any(keeps_id(one, owner) for one in (*views, caller.records.cluster.find(job)) if one):
-        raise JobIdTakenError(job=job, owner=owner)
+    if any(blocks_id(one, owner) for one in (*views, caller.records.cluster.find(job)) if one):
+        raise ContainerJobIdTakenError(job=job, owner=owner)
     # An owner keeps an id that root has given it, or that it has used before.
     if not (
         may_claim(caller.container, job)
         or any(owner_of(view.record) == owner for view in views)
         or owner in _owners(open_repository(caller.settings), job)
     ):
-        raise NameNotYoursError(prefix=f"{prefixes(caller.container.uid)[0]}.", option="--job-id", name=job)
+        raise NameNotYoursError(
+            prefix=f"{id_prefixes(caller.container.uid)[0]}.", option="--job-id", name=job
+        )
     if not caller.alone and not (caller.node and caller.settings.cluster):
-        raise AgentAloneError(trees=caller.request.trees)
-    if found := obstacles(caller.peer.pid):
+        raise StandaloneAgentError(trees=caller.request.trees)
+    if found := hard_refusals(caller.peer.pid):
         raise ContainerUnprotectableError(evidence=list(map(str, found)))
-    start_findings.to_keep(job, start_findings.read(caller.findings), strict=caller.settings.strict_start)
+    start_findings.to_record(
+        job, start_findings.from_record(caller.findings), strict=caller.settings.strict_start
+    )
 
 
-def findings_of(caller: Caller, everybody: Sequence[Standby]) -> list[Finding]:
+def findings_of(caller: StandbyClient, everybody: Sequence[Standby]) -> list[Finding]:
     """The findings about a start of the whole job from the beginning."""
     places = ((one.findings, "" if caller.alone else f"container {one.tree}") for one in everybody)
-    return [finding for kept, place in places for finding in start_findings.read(kept, place)]
+    return [finding for kept, place in places for finding in start_findings.from_record(kept, place)]
 
 
-def admit_to_snapshots(caller: Caller, repository: Repository) -> None:
+def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
     """Keep a stranger from beginning a history under a used id. The restore checks the owner again.
 
     :raises JobIdTakenError: the id's snapshots are all other owners', and it is not named for this one.
     """
     job, owner = caller.job, caller.container.owner
     if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:
-        raise JobIdTakenError(job=job, owner=owner)
+        raise ContainerJobIdTakenError(job=job, owner=owner)
 
 
 def _owners(repository: Repository, job: str) -> set[str]:

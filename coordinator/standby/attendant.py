@@ -15,36 +15,36 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit, requester
 from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.coordinator.shares.connections import claim
-from cw_snapshot.coordinator.shares.running_jobs import refuse_one_more
-from cw_snapshot.coordinator.standby.client import Caller, send
+from cw_snapshot.coordinator.shares.connections import claim_slot
+from cw_snapshot.coordinator.shares.running_jobs import check_job_limit
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.service import NODE
 from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
 
 
-def _serve(caller: Caller) -> None:
+def _serve(caller: StandbyClient) -> None:
     """Imports only what the request needs: the container can't exit before `ended` is answered."""
     try:
-        claim(caller.request.kind, caller.container.owner)
+        claim_slot(caller.request.kind, caller.container.owner)
     except LimitError as error:
-        caller.tell(str(error))  # without `refused`, the standby asks again
+        caller.log(str(error))  # without `refused`, the standby asks again
         return
     if caller.request.kind == "begin":
-        from cw_snapshot.coordinator.standby.on_begin import begin
+        from cw_snapshot.coordinator.standby.on_begin import handle_begin
 
-        refuse_one_more(caller.settings, caller.container.owner, caller.job)
-        begin(caller)
+        check_job_limit(caller.settings, caller.container.owner, caller.job)
+        handle_begin(caller)
     elif caller.request.kind == "notice":
-        from cw_snapshot.coordinator.standby.on_notice import save
+        from cw_snapshot.coordinator.standby.on_notice import handle_notice
 
-        save(caller)
+        handle_notice(caller)
     else:
-        from cw_snapshot.coordinator.standby.on_ended import end
+        from cw_snapshot.coordinator.standby.on_ended import handle_ended
 
-        end(caller)
+        handle_ended(caller)
 
 
-def _told(error: Exception) -> CwError:
+def _as_cw_error(error: Exception) -> CwError:
     if isinstance(error, CwError):
         return error
     traceback.print_exception(error)
@@ -58,13 +58,13 @@ def main(connection: socket.socket) -> None:
     settings = caller = None
     try:
         settings = load_settings(os.environ, {})
-        caller = Caller(connection, settings, os.environ[NODE])
+        caller = StandbyClient(connection, settings, os.environ[NODE])
         container = caller.container
         where = {"pid": caller.peer.pid, "container": container.name, "pod": container.pod}
         requester.act_for({"via": "standby", "uid": container.uid, "owner": container.owner, **where})
         _serve(caller)
     except Exception as error:
-        told = _told(error)
+        told = _as_cw_error(error)
         if settings:
             audit.denied(settings, "standby", told, job=caller.job if caller else None)
         send(connection, f"note {told}")

@@ -13,14 +13,14 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
 from cw_snapshot.coordinator.node.local_socket import peer_of
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.records.jobs.ids import fitted
-from cw_snapshot.coordinator.records.jobs.local import JobView, check_identity, tree_store
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, Standbys, process_key
-from cw_snapshot.coordinator.records.jobs.start_findings import to_keep
-from cw_snapshot.coordinator.records.liveness import is_held
-from cw_snapshot.coordinator.settings import Settings, stricter
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here
-from cw_snapshot.coordinator.standby.request import MESSAGE, parse
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import JobView, check_name, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, process_key
+from cw_snapshot.coordinator.records.jobs.start_findings import to_record
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+from cw_snapshot.coordinator.settings import Settings, with_container_strictness
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
@@ -29,33 +29,33 @@ from cw_snapshot.snapshot.kernel import procfs
 def send(connection: socket.socket, message: str) -> None:
     """A standby that is gone or does not read must not hold anything up."""
     with suppress(OSError):
-        connection.send(message.encode(errors="replace")[:MESSAGE])
+        connection.send(message.encode(errors="replace")[:MAX_MESSAGE_BYTES])
 
 
-class Caller:
+class StandbyClient:
     """:raises CwError: it is in no container, or its request is not valid."""
 
     def __init__(self, connection: socket.socket, settings: Settings, node: str) -> None:
         self.connection, self.node = connection, node
-        message = connection.recv(MESSAGE)
+        message = connection.recv(MAX_MESSAGE_BYTES)
         self.peer = peer = peer_of(connection)
         self.key = process_key(peer.pid, peer.starttime)
         self.container = container_of(peer.pid)
         variables = os.fsdecode((procfs.PROC / str(peer.pid) / "environ").read_bytes()).split("\0")
         self.environment = dict(variable.partition("=")[::2] for variable in variables)
         peer.confirm()
-        self.settings = stricter(settings, self.environment)
+        self.settings = with_container_strictness(settings, self.environment)
         self.request = request = parse(message, self.environment)
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
-        self.job = check_identity(
-            "job id", fitted(f"{namespace}.{request.job}") if namespace else request.job
+        self.job = check_name(
+            "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
-        self.records, self.standbys = JobRecords(settings.state_dir), Standbys(settings.state_dir)
+        self.records, self.standbys = JobRecords(settings.state_dir), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
         """Has the record of its tree."""
 
-    def tell(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Write to the container's log."""
         send(self.connection, f"note {text}")
 
@@ -63,7 +63,7 @@ class Caller:
     def standby(self) -> Standby:
         request, peer = self.request, self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
-        labels = labels_here(request.labels, self.environment) | target.labels
+        labels = with_allocation_labels(request.labels, self.environment) | target.labels
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
         return Standby(
             self.job, request.tree, request.trees, self.node, target, self.findings, connects_early=True
@@ -75,7 +75,7 @@ class Caller:
         gpu, environment = self.request.gpu, self.environment
         added = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
         found = start_checks.in_container(self.peer.pid, self.settings, environment | added, gpu=gpu)
-        return to_keep(self.job, found, strict=False)
+        return to_record(self.job, found, strict=False)
 
     def own_tree(self) -> JobView | None:
         """The tree that this very process started or received."""
@@ -85,4 +85,4 @@ class Caller:
 
     def is_busy(self) -> bool:
         """Whether a take or restore is at work on its tree."""
-        return is_held(self.store.lock_path(self.job)) is True
+        return lock_is_held(self.store.lock_path(self.job)) is True

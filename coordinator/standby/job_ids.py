@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from cw_snapshot.coordinator.records.jobs.ids import account_of, is_named_for
+from cw_snapshot.coordinator.records.jobs.ids import is_named_for, owner_by_prefix
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
@@ -16,7 +16,7 @@ def may_claim(container: Container, job: str) -> bool:
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True
     if container.runtime != SANDBOX:
-        return account_of(job) in (None, container.owner)
+        return owner_by_prefix(job) in (None, container.owner)
     if is_named_for(job, container.owner):
         return True
     numbered = re.fullmatch(r"[^.]+-([0-9]+)", job)

@@ -17,8 +17,8 @@ from contextlib import suppress
 from typing import Any
 
 from cw_snapshot.coordinator.open_repository import open_repository
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.executor_choice import site_on
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
@@ -28,23 +28,23 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
-from cw_snapshot.coordinator.resume.attempts import NOT_NOW, resume
+from cw_snapshot.coordinator.resume.attempts import RETRY_LATER, resume
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
-from cw_snapshot.coordinator.standby.client import Caller, send
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
-from cw_snapshot.coordinator.standby.request import MESSAGE
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import libraries_for
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
-from cw_snapshot.snapshot.launch import Launched, host_pid
+from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 
-class ContainerSpentError(CwError):
+class ContainerTaintedError(CwError):
     """Every snapshot of job {job} is damaged, and trying them may have changed this container's files.
 
     Fix: start a new container. It runs the job from the beginning.
@@ -54,18 +54,18 @@ class ContainerSpentError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def begin(caller: Caller) -> None:
+def handle_begin(caller: StandbyClient) -> None:
     """Returns when the job runs.
 
     :raises CwError: why it does not.
     """
     admit(caller)
-    threading.Thread(target=_stop_with, args=(caller,), daemon=True).start()
+    threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
     deadline = time.monotonic() + caller.request.wait.total_seconds()
-    (_follow if caller.request.tree else _lead)(caller, deadline)
+    (_wait_for_decision if caller.request.tree else _coordinate)(caller, deadline)
 
 
-def _stop_with(caller: Caller) -> None:
+def _interrupt_on_hangup(caller: StandbyClient) -> None:
     """Interrupt our work if the standby hangs up before it has a job."""
     watch = select.poll()
     watch.register(caller.connection, select.POLLRDHUP)
@@ -73,11 +73,11 @@ def _stop_with(caller: Caller) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _follow(caller: Caller, deadline: float) -> None:
-    caller.tell(f"waiting for the other containers of {caller.job}")
-    caller.standbys.take_answer(caller.key)  # left for an attendant that died
+def _wait_for_decision(caller: StandbyClient, deadline: float) -> None:
+    caller.log(f"waiting for the other containers of {caller.job}")
+    caller.standbys.pop_answer(caller.key)  # left for an attendant that died
     with caller.standbys.announced(caller.standby):
-        while (answer := caller.standbys.take_answer(caller.key)) is None:
+        while (answer := caller.standbys.pop_answer(caller.key)) is None:
             if view := caller.own_tree():
                 _warn(caller, view.record.start_findings)
                 send(caller.connection, f"restored {caller.job} goes on from {view.record.restored_from}")
@@ -85,13 +85,13 @@ def _follow(caller: Caller, deadline: float) -> None:
             if time.monotonic() > deadline and not caller.is_busy():
                 why = ["container 0 has not decided within --wait; see its log"]
                 raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
-            time.sleep(deadlines.LOOK.total_seconds())
+            time.sleep(deadlines.POLL.total_seconds())
         if "error" in answer:
             raise RemoteError(answer["error"], "container 0")
         _start(caller, answer["why"], answer["incarnation"], early=answer.get("connects_early", False))
 
 
-def _lead(caller: Caller, deadline: float) -> None:
+def _coordinate(caller: StandbyClient, deadline: float) -> None:
     told, begun = "", time.monotonic()
     silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
     while True:
@@ -101,38 +101,38 @@ def _lead(caller: Caller, deadline: float) -> None:
                 everybody, silent = _gather(caller, silence)
                 return _resume_or_start(caller, everybody, silent)
         except CwError as error:
-            passes = error.code in NOT_NOW or isinstance(error, ContainersIncompleteError)
+            passes = error.code in RETRY_LATER or isinstance(error, ContainersIncompleteError)
             if not passes or time.monotonic() > deadline:
                 with suppress(CwError):
-                    _answer(caller, everybody, error=error_document(error))
+                    _send_decision(caller, everybody, error=error_document(error))
                 raise
             nodes = error.evidence if error.code == "nodes-may-run-job" else []
             if told != (told := " ".join(["waiting:", error.message, *nodes])):
-                caller.tell(told)
+                caller.log(told)
         # At random, so that two rivals don't step back for each other for ever.
-        time.sleep(deadlines.next_gathering(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
+        time.sleep(deadlines.container_poll_seconds(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
 
 
-def _gather(caller: Caller, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
+def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
     """The job's standbys, and the nodes that count as dead."""
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)
     if caller.settings.cluster is not None:
         from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
 
-        others, silent = peers.look_around(caller, silence)
+        others, silent = peers.find_remote_standbys(caller, silence)
         waiting += others
     return gather(caller.standby, waiting), silent
 
 
-def _answer(caller: Caller, everybody: Sequence[Standby], **word: object) -> None:
+def _send_decision(caller: StandbyClient, everybody: Sequence[Standby], **word: object) -> None:
     if others := everybody[1:]:
         from cw_snapshot.coordinator.standby import peers
 
-        peers.answer(caller, others, word)
+        peers.send_decision(caller, others, word)
 
 
-def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Sequence[str]) -> None:
+def _resume_or_start(caller: StandbyClient, everybody: Sequence[Standby], silent: Sequence[str]) -> None:
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     repository = open_repository(settings)
     admit_to_snapshots(caller, repository)
@@ -144,23 +144,23 @@ def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Seque
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.
         lacking = [finding for finding in found if finding.code == GPU_CODE]
         request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
-        site = site_on(None if caller.alone else nodes, caller.records, settings)
-        report = restore(request, site, repository, Quiet())
+        site = executor_on(None if caller.alone else nodes, caller.records, settings)
+        report = restore(request, site, repository, NoProgress())
         for line in report.notes:
-            caller.tell(f"note: {line}")
+            caller.log(f"note: {line}")
         _warn(caller, report.start_findings)
 
-    done = resume(repository, job, bring_back, caller.tell, caller.container.owner)
+    done = resume(repository, job, bring_back, caller.log, caller.container.owner)
     if done.snapshot:
         send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
     elif done.failed:
-        raise ContainerSpentError(job=job)
+        raise ContainerTaintedError(job=job)
     elif caller.alone:
         _start(caller, done.why, 0, early=True)
     else:
         incarnation, own = known.incarnation + 1 if known else 0, targets[0]
-        kept = start_findings.to_keep(job, found, strict=settings.strict_start)
-        with caller.records.cluster.alone(job):
+        kept = start_findings.to_record(job, found, strict=settings.strict_start)
+        with caller.records.cluster.lock(job):
             caller.records.cluster.save(
                 ClusterJob(
                     job,
@@ -175,20 +175,20 @@ def _resume_or_start(caller: Caller, everybody: Sequence[Standby], silent: Seque
                 )
             )
             early = all(one.connects_early for one in everybody)
-            _answer(caller, everybody, why=done.why, incarnation=incarnation, connects_early=early)
+            _send_decision(caller, everybody, why=done.why, incarnation=incarnation, connects_early=early)
             _start(caller, done.why, incarnation, early=early)
 
 
-def _start(caller: Caller, why: str, least: int, *, early: bool) -> None:
+def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
     """Have the standby fork the command, record it, and only then let it run."""
     job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
-    with trail, exclusive(store.lock_path(job), job):
+    with trail, job_lock(store.lock_path(job), job):
         incarnation, own = store.next_incarnation(job, least)
         for name, value in _variables(caller, early=early).items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
-        if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MESSAGE))):
+        if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))):
             raise UsageError(what="the standby did not fork its command")
         root = int(forked[1])
         host_pid(peer.pid, root)  # it must be its own child
@@ -196,7 +196,7 @@ def _start(caller: Caller, why: str, least: int, *, early: bool) -> None:
             new_record(
                 job,
                 incarnation,
-                Launched(peer.pid, peer.starttime, root),
+                LaunchedTree(peer.pid, peer.starttime, root),
                 root=root,
                 command=caller.request.command,
                 folder="",
@@ -210,16 +210,16 @@ def _start(caller: Caller, why: str, least: int, *, early: bool) -> None:
             )
         )
     _warn(caller, caller.findings)
-    caller.tell(f"{job} starts from the beginning: {why}")
+    caller.log(f"{job} starts from the beginning: {why}")
     send(caller.connection, "go")
 
 
-def _warn(caller: Caller, findings: Sequence[dict[str, Any]]) -> None:
+def _warn(caller: StandbyClient, findings: Sequence[dict[str, Any]]) -> None:
     for line in start_findings.warnings(caller.job, findings):
-        caller.tell(line)
+        caller.log(line)
 
 
-def _variables(caller: Caller, *, early: bool) -> dict[str, str]:
+def _variables(caller: StandbyClient, *, early: bool) -> dict[str, str]:
     """The job's environment, with what its snapshots need.
 
     :param early: as :attr:`Standby.connects_early`, for all trees.

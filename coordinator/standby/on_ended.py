@@ -8,12 +8,12 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED
-from cw_snapshot.coordinator.standby.client import Caller, send
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.state import write_json
 from cw_snapshot.errors import ExitCode
 
 
-def end(caller: Caller) -> None:
+def handle_ended(caller: StandbyClient) -> None:
     """Record the job's status, and tell the standby whether it was saved."""
     if (view := caller.own_tree()) is None:
         return
@@ -23,9 +23,9 @@ def end(caller: Caller) -> None:
         code = 128 + number if number else os.WEXITSTATUS(told)
         write_json(status, {"exit_code": code, "signal": number, "ended": int(time.time())})
     if status.with_name(SAVED).exists():
-        caller.tell(f"{caller.job} was saved and ended; start the container again to resume it")
+        caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
         return
     # A take may still be reading shadows, which would die with the container.
     while caller.is_busy():
-        time.sleep(deadlines.LOOK.total_seconds())
+        time.sleep(deadlines.POLL.total_seconds())

@@ -7,34 +7,34 @@ import time
 from datetime import timedelta
 
 from cw_snapshot.coordinator.open_repository import open_repository
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.executor_choice import site_of
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.executor_choice import executor_for
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.resume.preemption import Notice
-from cw_snapshot.coordinator.standby.client import Caller, send
+from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.findings import label, together
+from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs
 
 _PASS_AGAIN = timedelta(seconds=2)
 
 
-def save(caller: Caller) -> None:
+def handle_notice(caller: StandbyClient) -> None:
     """Returns when the job has ended, or can't be saved. Unless it hears `done`, the standby asks again."""
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
         if caller.request.tree == 0:
-            Notice(signal.SIGTERM, left, caller.tell).insist(lambda: _take(caller))
+            PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
-            _ask_lead(caller, left)
+            _wait_for_coordinator(caller, left)
     except CwError as error:
-        caller.tell(f"the job could not be saved: {error}")
+        caller.log(f"the job could not be saved: {error}")
     send(caller.connection, "done")
 
 
-def _runs(caller: Caller) -> bool:
+def _runs(caller: StandbyClient) -> bool:
     view = caller.own_tree()
     try:
         return view is not None and view.runs and not procfs.has_ended(view.record.root_pid)
@@ -42,38 +42,40 @@ def _runs(caller: Caller) -> bool:
         return False
 
 
-def _take(caller: Caller) -> None:
+def _take(caller: StandbyClient) -> None:
     if not _runs(caller):  # a policy's take was quicker
         return
     request, settings = TakeRequest(caller.job, stop=True, gpu=caller.request.gpu), caller.settings
-    report = take(request, site_of(request, caller.records, settings), open_repository(settings), Quiet())
-    for finding in together(report.findings):
-        caller.tell(f"{label(finding)}: {finding}")
+    report = take(
+        request, executor_for(request, caller.records, settings), open_repository(settings), NoProgress()
+    )
+    for finding in merge_similar(report.findings):
+        caller.log(f"{label(finding)}: {finding}")
     for line in report.notes:
-        caller.tell(f"warning: {line}")
-    caller.tell(f"saved as {report.snapshot}")
+        caller.log(f"warning: {line}")
+    caller.log(f"saved as {report.snapshot}")
 
 
-def _ask_lead(caller: Caller, left: timedelta) -> None:
+def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
     """All containers may get their notice at once, so only one leads the take."""
-    deadline, passed = time.monotonic() + left.total_seconds(), _pass_on(caller, first=True)
+    deadline, passed = time.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
     while _runs(caller):
         # A signal must not end a tree whose take is under way.
         if time.monotonic() > deadline and not caller.is_busy():
             why = "the log of container 0 says why" if passed else "container 0 was not reached"
-            caller.tell(f"the job was not saved within --grace; {why}")
+            caller.log(f"the job was not saved within --grace; {why}")
             return
-        time.sleep((deadlines.LOOK if passed else _PASS_AGAIN).total_seconds())
-        passed = passed or not _runs(caller) or _pass_on(caller, first=False)
+        time.sleep((deadlines.POLL if passed else _PASS_AGAIN).total_seconds())
+        passed = passed or not _runs(caller) or _forward_notice(caller, first=False)
 
 
-def _pass_on(caller: Caller, *, first: bool) -> bool:
+def _forward_notice(caller: StandbyClient, *, first: bool) -> bool:
     """Whether the standby of tree 0 has the notice now. Its agent may be restarting."""
-    from cw_snapshot.coordinator.standby.peers import pass_notice  # gRPC is slow to import
+    from cw_snapshot.coordinator.standby.peers import forward_notice  # gRPC is slow to import
 
     try:
-        return pass_notice(caller)
+        return forward_notice(caller)
     except CwError as error:
         if first:
-            caller.tell(f"{error.message} Trying again while the grace lasts")
+            caller.log(f"{error.message} Trying again while the grace lasts")
         return False

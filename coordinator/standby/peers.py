@@ -10,60 +10,56 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
-from cw_snapshot.coordinator.cluster.jobs import (
-    ClusterJobRunsError,
-    NodesMayRunJobError,
-    ask_everybody,
-    ask_patiently,
-)
+from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, describe_nodes, describe_nodes_patiently
 from cw_snapshot.coordinator.open_repository import open_repository
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers import scheduler_of
-from cw_snapshot.coordinator.standby.client import Caller
+from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 
 
-def _cluster(caller: Caller) -> Cluster:
+def _cluster(caller: StandbyClient) -> Cluster:
     """Read anew each time: nodes come and go while containers wait."""
     assert caller.settings.cluster is not None
     return Cluster.load(caller.settings.cluster)
 
 
-def _awake(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wire.NodeFacts]:
+def _responding(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wire.NodeFacts]:
     return {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
 
 
-def look_around(caller: Caller, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
+def find_remote_standbys(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
     """The job's standbys on other nodes, and the nodes that count as dead.
 
     :raises ClusterJobRunsError, NodesMayRunJobError: it still runs somewhere, or may.
     """
     cluster = _cluster(caller)
-    awake = _awake(ask_patiently(caller.job, cluster, [caller.node])[0])
+    awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
     if running := [node for node, facts in awake.items() if caller.job in facts.running_jobs]:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
     silent = [node for node in cluster.nodes if node not in awake]
     signs = answers_of(ask_all({n: partial(probe, cluster.nodes[n]) for n in _not_off(caller, silent)}))
     hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
-    if doubts := silence.doubts(signs, hosts, time.monotonic()):
+    if doubts := silence.reasons_to_wait(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
     told = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]
     return [Standby.from_json(json.loads(one)) for one in told], silent
 
 
-def _not_off(caller: Caller, nodes: Sequence[str]) -> list[str]:
+def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:
     if not nodes:
         return []
     job = ClusterJob(caller.job, 0, list(nodes), [], "")
     return [node for node, state in scheduler_of(job, caller.settings).states(nodes).items() if not state.off]
 
 
-def _hosts(caller: Caller) -> set[str]:
+def _hosts(caller: StandbyClient) -> set[str]:
     """Where the job ran, by our record and by its newest snapshot."""
     known, repository = caller.records.cluster.find(caller.job), open_repository(caller.settings)
     hosts = set(known.may_run_on if known else ())
@@ -73,22 +69,22 @@ def _hosts(caller: Caller) -> set[str]:
     return hosts
 
 
-def answer(caller: Caller, others: Sequence[Standby], word: Mapping[str, Any]) -> None:
+def send_decision(caller: StandbyClient, others: Sequence[Standby], word: Mapping[str, Any]) -> None:
     """Tell the other standbys to start, or why the job won't run."""
     with _cluster(caller).connect([one.node for one in others]) as clients:
         answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, word) for s in others}))
 
 
-def pass_notice(caller: Caller) -> bool:
+def forward_notice(caller: StandbyClient) -> bool:
     """Give the notice to the standby of tree 0; false if no node that answers has that tree."""
     cluster = _cluster(caller)
 
     def leading(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-        return [node for node, facts in _awake(answers).items() if 0 in facts.running_trees]
+        return [node for node, facts in _responding(answers).items() if 0 in facts.running_trees]
 
     # Some other slow node must not use up the grace time.
-    leads = leading(ask_everybody(caller.job, cluster, [caller.node]))
-    leads = leads or leading(ask_patiently(caller.job, cluster)[0])
+    leads = leading(describe_nodes(caller.job, cluster, [caller.node]))
+    leads = leads or leading(describe_nodes_patiently(caller.job, cluster)[0])
     with cluster.connect(leads) as clients:
         for client in clients.values():
             client.notice(caller.job)

@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.jobs.local import check_identity, parse_labels
+from cw_snapshot.coordinator.records.jobs.local import check_name, parse_labels
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
-MESSAGE = 16384
+MAX_MESSAGE_BYTES = 16384
 """The largest message, in bytes (standby_c/standby.h)."""
 _HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
-_MOST_TREES = 4096
+_MAX_TREES = 4096
 _POLICIES = ("rewind", "keep", "refuse")
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class StandbyRequest:
     """A request, with the options of `cw-standby --help`."""
 
     kind: str
@@ -42,7 +42,7 @@ class Request:
     command: list[str]
 
 
-def parse(message: bytes, environment: Mapping[str, str]) -> Request:
+def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     """Unknown fields are ignored.
 
     :param environment: the standby's.
@@ -53,17 +53,17 @@ def parse(message: bytes, environment: Mapping[str, str]) -> Request:
         raise UsageError(what="the agent does not know this request; use the cw-standby beside its socket")
     fields = [field.partition("=")[::2] for field in rest]
     given = dict(fields)
-    trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MOST_TREES)
+    trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MAX_TREES)
     rank = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
     if (files := given.get("files", "rewind")) not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
     labels = parse_labels(value for name, value in fields if name == "label")
     if reserved := [key for key in labels if key.startswith("kubernetes.")]:
         raise UsageError(what=f"the label {reserved[0]} is set by the agent")
-    return Request(
+    return StandbyRequest(
         kind=head[1],
         number=int(head[2]),
-        job=check_identity("job id", given.get("job-id", "")),
+        job=check_name("job id", given.get("job-id", "")),
         tree=_number("--node-rank", given.get("node-rank", rank), 0, trees - 1),
         trees=trees,
         labels=labels,

@@ -11,25 +11,25 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.open_repository import repository_url
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.connections import Limits
-from cw_snapshot.coordinator.shares.slots import Limit
-from cw_snapshot.coordinator.state import make_private
-from cw_snapshot.snapshot.files.library_builds import BUILDS, Builds
+from cw_snapshot.coordinator.shares.connections import SocketLimits
+from cw_snapshot.coordinator.shares.slots import SlotLimit
+from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.snapshot.files.library_builds import BUILDS, LibraryBuilds
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"
 """Tells an attendant the name of its agent's node."""
-CONTAINER = Limit("connections of a container", 8)
+CONTAINER = SlotLimit("connections of a container", 8)
 _KINDS = {"begin": "starting containers", "notice": "notices", "ended": "ending containers"}
-LIMITS = Limits(
-    {kind: Limit(f"{name} of an owner", 128, 256) for kind, name in _KINDS.items()},
+LIMITS = SocketLimits(
+    {kind: SlotLimit(f"{name} of an owner", 128, 256) for kind, name in _KINDS.items()},
     lambda error: [f"note {error}".encode()],  # without `refused`, a standby asks again
     container=CONTAINER,
 )
 
 
-def offer(folder: Path, settings: Settings, node: str | None) -> None:
+def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     """Fill the folder, and serve its socket until this process exits.
 
     :raises CwError: no repository is named, or the folder can't be used.
@@ -39,7 +39,7 @@ def offer(folder: Path, settings: Settings, node: str | None) -> None:
     attendant = "cw_snapshot.coordinator.standby.attendant"
     local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)
     _install(native_dir() / "cw-standby", folder / "cw-standby")
-    Builds.offer(make_private(builds_registry(settings.state_dir)), folder, native_dir())
+    LibraryBuilds.publish(make_private_dir(builds_registry(settings.state_dir)), folder, native_dir())
 
 
 def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
@@ -47,7 +47,7 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
 
     :param folder: where its container has the standby folder.
     """
-    builds = Builds.seen_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
+    builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
     # None: an earlier release's agent still runs, or the container has mounted single files.
     return folder / BUILDS / builds.claim_current(pid) if builds else folder
 

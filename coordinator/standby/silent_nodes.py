@@ -19,7 +19,9 @@ class SilentNodes:
     patience: float
     _since: dict[str, float] = field(default_factory=dict)
 
-    def doubts(self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float) -> list[str]:
+    def reasons_to_wait(
+        self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float
+    ) -> list[str]:
         """Why to wait, for each node that may run the job.
 
         :param signs: of all nodes that don't answer and are not known to be off.

@@ -13,7 +13,7 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access import lsm
-from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, Rights
+from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRights
 
 _STRICT, _FILTER, _TSYNC = 1, 2, 1
 """linux/seccomp.h: two modes and a flag."""
@@ -22,7 +22,7 @@ _INET_SOCKET = 4
 """criu/images/fdinfo.proto, fd_types."""
 
 
-def _cores(folder: Path, task: images.ImagedTask) -> Iterator[tuple[Path, Any]]:
+def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
     """The images of a process's threads, the main thread first. A zombie has none."""
     if not images.has_memory(folder, task.ns_pid):
         return  # criu leaves its list of threads uninitialized
@@ -31,7 +31,7 @@ def _cores(folder: Path, task: images.ImagedTask) -> Iterator[tuple[Path, Any]]:
         yield path, core
 
 
-def needs(folder: Path) -> dict[str, Any]:
+def required_rights(folder: Path) -> dict[str, Any]:
     """The uids, gids and capabilities of all threads in the images, as the metadata records them."""
     creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
     capabilities = 0
@@ -44,8 +44,10 @@ def needs(folder: Path) -> dict[str, Any]:
     }
 
 
-def findings(needed: Mapping[str, Any], given: Rights) -> list[Finding]:
-    """A refusal for each of :func:`needs` that the placeholder could not give to a child of its own."""
+def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> list[Finding]:
+    """A refusal for each of :func:`required_rights` that the placeholder could not give to a child of its
+    own.
+    """
     lines = [
         f"the job has {kind} {number}, the container {own}"
         for kind, own, any_other in (("uid", given.uid, SETUID), ("gid", given.gid, SETGID))
@@ -59,7 +61,7 @@ def findings(needed: Mapping[str, Any], given: Rights) -> list[Finding]:
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
-def beyond_us(needed: Mapping[str, Any], ours: Rights) -> list[Finding]:
+def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> list[Finding]:
     """A refusal if the job has capabilities that our criu would lack, and so could not give back."""
     if not (lacking := needed["capabilities"] & ~ours.reachable):
         return []
@@ -72,13 +74,15 @@ def beyond_us(needed: Mapping[str, Any], ours: Rights) -> list[Finding]:
     ]
 
 
-def tighten(folder: Path, given: Rights, filters: Sequence[bytes], label: lsm.Label | None) -> None:
+def tighten(
+    folder: Path, given: ProcessRights, filters: Sequence[bytes], label: lsm.SecurityLabel | None
+) -> None:
     """Give every thread the placeholder's confinement.
 
     :param filters: its seccomp programs, oldest first. They are added to those that a thread has.
     :param label: the one that criu is to set; None if the job is to inherit criu's.
     """
-    _forget_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
+    _remove_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
     (seccomp,) = images.load(folder / "seccomp.img", "seccomp", "seccomp_entry")
     for task in images.tasks(folder):
         synced = False
@@ -94,7 +98,7 @@ def tighten(folder: Path, given: Rights, filters: Sequence[bytes], label: lsm.La
     images.store(folder / "seccomp.img", [seccomp])
 
 
-def _forget_labels(folder: Path, of_sockets: str) -> None:
+def _remove_labels(folder: Path, of_sockets: str) -> None:
     """Remove what the images say of the old node's security module.
 
     criu refuses labels of another module than the image's (criu/lsm.c, validate_lsm), loads the policies
@@ -113,7 +117,7 @@ def _forget_labels(folder: Path, of_sockets: str) -> None:
         images.store(table, descriptors)
 
 
-def _tighten_credentials(creds: Any, given: Rights, label: str) -> None:
+def _tighten_credentials(creds: Any, given: ProcessRights, label: str) -> None:
     for words in (creds.cap_bnd, creds.cap_inh):
         words[:] = [word & given.bounding >> _WORD * index for index, word in enumerate(words)]
     if given.no_new_privs:

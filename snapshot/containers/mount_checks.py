@@ -12,27 +12,29 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve
 from cw_snapshot.snapshot.runtimes.container import Container
-from cw_snapshot.snapshot.runtimes.injected_files import is_runtimes_mount
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
-UNUSED = "volume-unused"
+UNUSED_VOLUME_CODE = "volume-unused"
 
 
-def held_paths(metadata: Mapping[str, Any]) -> list[str]:
+def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
     """The files, folders, FIFOs and sockets that a tree has open, mapped or bound, or works in."""
     named = (one["path"] for one in (*metadata["files"], *metadata.get("places", ())))
     return sorted({*named, *metadata["directories"]})
 
 
-def missing(then: Mapping[str, Any], held: Collection[str], now: Container, root: Root) -> Iterator[Finding]:
+def check_volumes(
+    then: Mapping[str, Any], held: Collection[str], now: Container, root: Root
+) -> Iterator[Finding]:
     """A refusal for each missing volume in which the job holds something, and a warning for each other.
 
     :param then: the metadata's `container`. Older snapshots count some of the runtime's mounts as volumes.
     """
-    mounted = {_real(volume.destination, root) for volume in now.volumes}
-    volumes = {_real(volume["destination"], root): volume for volume in then["volumes"]}
+    mounted = {_resolve_mount_point(volume.destination, root) for volume in now.volumes}
+    volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in then["volumes"]}
     used = {innermost(path, volumes): path for path in held}
     for point, volume in volumes.items():
-        if point in mounted or is_runtimes_mount(volume["destination"]):
+        if point in mounted or is_runtime_mount(volume["destination"]):
             continue
         told = f"{volume['source']} at {volume['destination']}"
         if point in used:
@@ -42,10 +44,10 @@ def missing(then: Mapping[str, Any], held: Collection[str], now: Container, root
         else:
             what = "the container lacks a volume of the old one; the job has nothing open in it"
             fix = "if the job reads or writes there later, restore it into a container that has the volume"
-            yield Finding(UNUSED, Severity.WARNING, what, told, fix)
+            yield Finding(UNUSED_VOLUME_CODE, Severity.WARNING, what, told, fix)
 
 
-def _real(destination: str, root: Root) -> str:
+def _resolve_mount_point(destination: str, root: Root) -> str:
     """Runtimes follow the image's links, such as /var/run. The paths of the job's files have none."""
     path = PurePosixPath(destination)
     for known in (path, *path.parents):

@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.native import plugin_dir
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 
-NEEDS = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
+REQUIRED_PRIVILEGES = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
 """What a container needs for cw-snapshot to work inside."""
 
 _CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
@@ -41,7 +41,7 @@ _SYSTEM = (
 """The system's programs and libraries, and the files that say which of them are loaded."""
 
 
-def inside() -> bool:
+def running_in_container() -> bool:
     """Whether this command runs in a container.
 
     It does if it runs below the host's pid namespace (Docker, Kubernetes), or with a different root from pid
@@ -53,7 +53,7 @@ def inside() -> bool:
         mounts = parse_mounts((PROC / pid / "mountinfo").read_bytes())
         return [(m.device, m.source) for m in mounts if m.point == "/"][-1:]
 
-    if procfs.our_space() != _HOST_PIDS:
+    if procfs.own_pid_namespace() != _HOST_PIDS:
         return True
     with suppress(OSError):
         return root("self") != root("1")
@@ -82,14 +82,15 @@ def has_nodes_root(pid: int) -> bool:
     return False
 
 
-def refusal(pid: int, why: str) -> Finding:
+def untrusted_namespace_finding(pid: int, why: str) -> Finding:
     """The finding about a job whose namespaces we don't enter."""
     return Finding(
         "container",
         Severity.REFUSAL,
         "the job runs in a container or sandbox that can't be taken from outside, even with --force",
         f"pid {pid}: {why}",
-        f"start it with `cw-snapshot run` inside the container and take it there; that needs {NEEDS}",
+        "start it with `cw-snapshot run` inside the container and take it there; "
+        f"that needs {REQUIRED_PRIVILEGES}",
     )
 
 
@@ -114,13 +115,13 @@ class Namespace:
     def fileno(self) -> int:
         return self._fd
 
-    def has(self, pid: int) -> bool:
+    def contains(self, pid: int) -> bool:
         """Whether a process is in it now."""
         return os.fstat(self._fd).st_ino == procfs.namespace(pid, self.kind)
 
     @property
     def is_ours(self) -> bool:
-        return self.has(os.getpid())
+        return self.contains(os.getpid())
 
 
 class UserNamespace(Namespace):
@@ -129,7 +130,7 @@ class UserNamespace(Namespace):
     def __init__(self, pid: int) -> None:
         super().__init__(pid, "user")
 
-    def why_foreign(self) -> str | None:
+    def why_untrusted(self) -> str | None:
         """Why criu must not dump what lives there; None if it may."""
         if self.is_ours:
             return None
@@ -143,7 +144,7 @@ class MountNamespace(Namespace):
     def __init__(self, pid: int) -> None:
         super().__init__(pid, "mnt")
 
-    def why_foreign(self) -> str | None:
+    def why_untrusted(self) -> str | None:
         """Why root must not run programs there; None if it may. What can't be checked is foreign."""
         if self.is_ours:
             return None
@@ -160,14 +161,14 @@ class MountNamespace(Namespace):
             return os.path.samestat(os.fstat(root), (PROC / str(pid) / "root").stat())
 
     def _difference(self, opened: ExitStack) -> str | None:
-        owner = _kept(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
+        owner = _close_later(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
         if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
             return "its mounts belong to another user namespace"
         with ThreadPoolExecutor(1) as thread:
             root, table = thread.submit(self._open_inside, opened).result()
         with os.fdopen(table, "rb", closefd=False) as file:
             mounts = parse_mounts(file.read())
-        for path in _to_compare(mounts):
+        for path in _paths_to_compare(mounts):
             if _identity(f".{path}", root) != _identity(path, None):
                 return "it has another root folder" if path == "/" else f"its {path} is not ours"
         return None
@@ -178,19 +179,19 @@ class MountNamespace(Namespace):
         The calling thread stays in the namespace (setns(2)): it must import nothing, and end afterwards.
         """
         libc = ctypes.CDLL(None, use_errno=True)
-        thread = _kept(opened, os.open(PROC / "thread-self", os.O_PATH))
+        thread = _close_later(opened, os.open(PROC / "thread-self", os.O_PATH))
         if libc.unshare(_CLONE_FS) or libc.setns(self._fd, _CLONE_NEWNS):
             raise OSError(ctypes.get_errno(), "setns failed")
-        root = _kept(opened, os.open("/", os.O_PATH))
-        return root, _kept(opened, os.open("mountinfo", os.O_RDONLY, dir_fd=thread))
+        root = _close_later(opened, os.open("/", os.O_PATH))
+        return root, _close_later(opened, os.open("mountinfo", os.O_RDONLY, dir_fd=thread))
 
 
-def _kept(opened: ExitStack, fd: int) -> int:
+def _close_later(opened: ExitStack, fd: int) -> int:
     opened.callback(os.close, fd)
     return fd
 
 
-def _to_compare(mounts: Iterable[Mount]) -> list[str]:
+def _paths_to_compare(mounts: Iterable[Mount]) -> list[str]:
     """What criu may execute or load, the folders that lead there, and the mounts within; parents first."""
     criu = find_criu()
     places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}

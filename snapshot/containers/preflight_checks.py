@@ -10,8 +10,8 @@ from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights, symlink_ban
-from cw_snapshot.snapshot.kernel.namespaces import visiting
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.namespaces import in_namespace
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
 
@@ -24,17 +24,20 @@ _OWN_IDS = (
 _SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory segment"}
 
 
-def obstacles(pid: int) -> list[Finding]:
+def hard_refusals(pid: int) -> list[Finding]:
     """Refusals that no option overrides, about the container of a job's root or of a placeholder.
 
     :raises OSError, ProcessGoneError: the process has exited.
     """
     what = "cw-snapshot can't work with this container or sandbox from outside, even with --force"
-    return [Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix) for why, fix in _why(pid)]
+    return [
+        Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix)
+        for why, fix in _refusal_reasons(pid)
+    ]
 
 
-def _why(pid: int) -> Iterator[tuple[str, str]]:
-    if (foreign := namespaces.UserNamespace(pid).why_foreign()) and (why := _remapping(pid)):
+def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
+    if (foreign := namespaces.UserNamespace(pid).why_untrusted()) and (why := _id_mapping_problem(pid)):
         yield f"{foreign}, {why}", _OWN_IDS
     elif namespaces.has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
         yield f"{foreign or 'it is a sandbox'}, on the node's root folder", "give it a root folder of its own"
@@ -46,7 +49,7 @@ def _why(pid: int) -> Iterator[tuple[str, str]]:
         yield f"kernel {os.uname().release} can't ban symbolic links for a restore", "use Linux 5.14 or later"
 
 
-def _remapping(pid: int) -> str:
+def _id_mapping_problem(pid: int) -> str:
     """Why a process would not be the same without its user namespace, which a restore leaves out."""
     for kind in ("uid", "gid"):
         ranges = [line.split() for line in (PROC / str(pid) / f"{kind}_map").read_text().splitlines()]
@@ -73,7 +76,7 @@ def can_trace_us(pid: int) -> bool:
 
     Runtimes are asked too: that process may have dropped what others there still have.
     """
-    if (space := procfs.namespace(pid, "pid")) == procfs.our_space():
+    if (space := procfs.namespace(pid, "pid")) == procfs.own_pid_namespace():
         return False  # it gains nothing: root's processes are in its sight anyway
     for bundle in bundles.running():
         with suppress(*bundles.UNREADABLE):
@@ -83,7 +86,7 @@ def can_trace_us(pid: int) -> bool:
     return bool(rights.of_process(pid).reachable & rights.SYS_PTRACE)
 
 
-def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """About a tree in the container whose first process is `init`."""
     with suppress(procfs.ProcessGoneError):
         if can_trace_us(init):
@@ -97,7 +100,7 @@ def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             )
     if facts and facts[0].own_ipc:
         with suppress(OSError):  # it has exited, or the kernel has no SysV IPC
-            yield from _about_sysv(facts[0].member.pid)
+            yield from _check_sysv_ipc(facts[0].member.pid)
     for one in facts:
         if one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
             yield Finding(
@@ -109,9 +112,9 @@ def findings(init: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
             )
 
 
-def _about_sysv(pid: int) -> list[Finding]:
+def _check_sysv_ipc(pid: int) -> list[Finding]:
     """Only warnings: the kernel does not say who holds an id, and a pod's containers share the namespace."""
-    with visiting("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
+    with in_namespace("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
         tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
     what = "the container's SysV IPC objects are not carried: a restored job that uses one gets EINVAL"
     fix = "`ipcs` in the container lists them; if they are the job's, use POSIX semaphores, pipes or /dev/shm"

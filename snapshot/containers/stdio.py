@@ -29,7 +29,7 @@ _GONE = (procfs.ProcessGoneError, OSError)
 
 
 @dataclass(frozen=True, slots=True)
-class Stdio:
+class ContainerStdio:
     """What a tree has open from outside its container."""
 
     streams: dict[str, int] = field(default_factory=dict)
@@ -42,15 +42,15 @@ class Stdio:
         return [name for name in self.streams if name.startswith("file[")]
 
 
-def survey(tree: Tree, init: int) -> Stdio:
+def find_streams(tree: Tree, init: int) -> ContainerStdio:
     """Find the streams of a running tree. `init` is the container's first process."""
-    found, table = Stdio(), b""
+    found, table = ContainerStdio(), b""
     with suppress(*_GONE):
         table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(table)}
     members = [member.pid for member in tree.living]
     for pid in dict.fromkeys([init, *members]):
-        for descriptor, name, file in _from_outside(pid, mounts):
+        for descriptor, name, file in _external_descriptors(pid, mounts):
             # A new container's input file would start over.
             stream = descriptor.fd in (1, 2) or (descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode))
             if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
@@ -70,7 +70,9 @@ def survey(tree: Tree, init: int) -> Stdio:
     return found
 
 
-def _from_outside(pid: int, mounts: set[int]) -> Iterator[tuple[procfs.Descriptor, str, os.stat_result]]:
+def _external_descriptors(
+    pid: int, mounts: set[int]
+) -> Iterator[tuple[procfs.OpenDescriptor, str, os.stat_result]]:
     """Pipes, and files on other mounts, with criu's names (criu/files-reg.c, dump_one_reg_file)."""
     with suppress(*_GONE):
         for one in sorted(procfs.descriptors(pid), key=lambda d: d.fd):

@@ -11,20 +11,20 @@ import os
 import time
 from collections.abc import Callable
 
-from cw_snapshot.snapshot.cost.predict import Pace
+from cw_snapshot.snapshot.cost.predict import Calibration
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 
 _FORK_BYTES = 128 << 20
 _WRITE_BYTES = 8 << 20
 _FORK_TRIES = 5
 _WRITE_TRIES = 3
-_LOOK_TRIES = 5
-_LOOKS = 100
+_PROC_READ_TRIES = 5
+_PROC_READS = 100
 _MOST_OF_A_FORK = 0.2
 """A fork without the pages takes 4 to 8 % of the time of one with them. Anything more is interference."""
 
 
-def measure() -> Pace:
+def measure() -> Calibration:
     """The pace of this machine.
 
     :raises OSError: no process can be started, or no memory is left for it.
@@ -35,10 +35,10 @@ def measure() -> Pace:
         for at in range(0, _FORK_BYTES, PAGE_SIZE):
             memory[at] = 1
         filled = _best(_FORK_TRIES, _fork)
-    return Pace(
+    return Calibration(
         page_seconds=page_seconds(empty, filled),
         byte_seconds=_best(_WRITE_TRIES, _write) / _WRITE_BYTES,
-        look_seconds=_best(_LOOK_TRIES, _look) / _LOOKS,
+        look_seconds=_best(_PROC_READ_TRIES, _read_proc) / _PROC_READS,
         cores=cores(),
         measured=True,
     )
@@ -81,10 +81,10 @@ def _write() -> float:
         os.close(fd)
 
 
-def _look() -> float:
+def _read_proc() -> float:
     """Seconds to inspect a process in /proc; a proxy for criu's many small queries."""
     begin = time.perf_counter()
-    for _ in range(_LOOKS):
+    for _ in range(_PROC_READS):
         fd = os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC)
         os.read(fd, PAGE_SIZE)
         os.close(fd)

@@ -49,7 +49,7 @@ class _IoVec(ctypes.Structure):
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class CollapseCandidate:
     """An aligned range of 2 MiB that is worth a huge page."""
 
     pid: int
@@ -64,7 +64,7 @@ class Candidate:
 
 
 @dataclass(slots=True)
-class Collapse:
+class CollapseResult:
     """The result of a collapse."""
 
     candidates: int = 0
@@ -109,23 +109,23 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
     ]
 
 
-def planned(candidates: Sequence[Candidate]) -> Collapse:
+def planned(candidates: Sequence[CollapseCandidate]) -> CollapseResult:
     """The most that a collapse would do."""
     growth = sum(c.growth_bytes for c in candidates)
     count = len(candidates)
-    return Collapse(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
+    return CollapseResult(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
 
 
-def find(tree: Tree) -> list[Candidate]:
+def find(tree: Tree) -> list[CollapseCandidate]:
     """Find the ranges of a running tree that are worth collapsing. Takes 10 ms per GiB."""
-    found: list[Candidate] = []
+    found: list[CollapseCandidate] = []
     for member in tree.living:
         with suppress(ProcessGoneError, PermissionError):
             found += _of_process(member.pid)
     return found
 
 
-def _of_process(pid: int) -> list[Candidate]:
+def _of_process(pid: int) -> list[CollapseCandidate]:
     found = []
     mappings = [m for m in procfs.mappings(pid) if is_anonymous(m) and m.size >= HUGE_BYTES]
     with Pagemap(pid) as pagemap:
@@ -138,7 +138,7 @@ def _of_process(pid: int) -> list[Candidate]:
                     continue
                 pages = int(pagemap.own_pages(base, base + HUGE_BYTES).sum())
                 if pages >= LEAST_PAGES:
-                    found.append(Candidate(pid, base, pages))
+                    found.append(CollapseCandidate(pid, base, pages))
     return found
 
 
@@ -157,12 +157,12 @@ def _collapse_range(pidfd: int, start: int) -> int:
 
 
 def collapse(
-    candidates: Iterable[Candidate],
+    candidates: Iterable[CollapseCandidate],
     *,
     headroom: int,
     limit: timedelta,
     one: Callable[[int, int], int] = _collapse_range,
-) -> Collapse:
+) -> CollapseResult:
     """Collapse the candidates until all are done, or time or headroom runs out.
 
     :param headroom: bytes by which the job may grow.
@@ -170,7 +170,7 @@ def collapse(
     """
     begin = time.monotonic()
     waiting = list(candidates)
-    done = Collapse(candidates=len(waiting))
+    done = CollapseResult(candidates=len(waiting))
     for pid in dict.fromkeys(c.pid for c in waiting):
         try:
             pidfd = os.pidfd_open(pid)

@@ -50,7 +50,7 @@ _MiB = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class Calibration:
     """This machine's speed at the operations that make up a pause."""
 
     page_seconds: float = 68e-9
@@ -67,7 +67,7 @@ class Pace:
     @property
     def factor(self) -> float:
         """The kernel's pace at everything but copying, relative to the reference machine."""
-        return self.look_seconds / Pace().look_seconds
+        return self.look_seconds / Calibration().look_seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class ForkSize:
     pinned_bytes: int = 0
     """Private memory pinned for DMA (VmPin). A fork copies it instead of sharing it."""
 
-    def seconds(self, pace: Pace) -> tuple[float, float, float]:
+    def seconds(self, pace: Calibration) -> tuple[float, float, float]:
         """Fork time for small pages, huge pages and copies of pinned pages."""
         return (
             self.small_pages * _COLD_TABLES * pace.page_seconds,
@@ -97,7 +97,7 @@ class ForkSize:
 
 
 @dataclass(frozen=True, slots=True)
-class JobFacts:
+class TreeSize:
     """The facts about a whole tree that determine the cost of a take."""
 
     processes: int
@@ -165,7 +165,7 @@ class PauseParts:
     nccl: float = 0.0
     """Reaching the cut, and destroying, making and connecting the communicators. Nor does it bound this."""
     pages: float = 0.0
-    """Storing :attr:`JobFacts.read_in_pause_bytes`."""
+    """Storing :attr:`TreeSize.read_in_pause_bytes`."""
 
     @property
     def total(self) -> float:
@@ -176,7 +176,7 @@ class PauseParts:
 
 
 @dataclass(frozen=True, slots=True)
-class Rates:
+class MeasuredRates:
     """Rates measured in earlier takes, or defaults if there were none."""
 
     bytes_per_second: float
@@ -197,9 +197,9 @@ class Rates:
 class Prediction:
     """What a take of a tree is expected to cost."""
 
-    facts: JobFacts
-    pace: Pace
-    rates: Rates
+    facts: TreeSize
+    pace: Calibration
+    rates: MeasuredRates
     parts: PauseParts
     durable_seconds: float
     """From the command's start to the commit."""
@@ -267,7 +267,7 @@ def parallel(costs: Sequence[float], cores: int) -> float:
     return max([sum(costs) / max(1, cores), *costs], default=0.0)
 
 
-def pause_parts(facts: JobFacts, pace: Pace) -> PauseParts:
+def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
     """Break the predicted pause down into its parts."""
     forks = [fork.seconds(pace) for fork in facts.forks]
     total = sum(map(sum, forks))
@@ -291,7 +291,9 @@ def pause_parts(facts: JobFacts, pace: Pace) -> PauseParts:
     )
 
 
-def predict(facts: JobFacts, pace: Pace, rates: Rates, spent_seconds: float = 0.0) -> Prediction:
+def predict(
+    facts: TreeSize, pace: Calibration, rates: MeasuredRates, spent_seconds: float = 0.0
+) -> Prediction:
     """Predict the cost of taking this job on this machine.
 
     :param spent_seconds: time that the take has already used.

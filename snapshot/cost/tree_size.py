@@ -14,14 +14,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts
+from cw_snapshot.snapshot.cost.predict import ForkSize, TreeSize
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Descriptor, Mapping, ProcessGoneError
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, Mapping, OpenDescriptor, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeGoneError, find
 from cw_snapshot.snapshot.libraries.budget import BUDGET
-from cw_snapshot.snapshot.libraries.take import foreseen
+from cw_snapshot.snapshot.libraries.take import predicted_copies
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
@@ -39,7 +39,7 @@ Identity = tuple[int, int]
 
 
 @dataclass(slots=True)
-class _Sums:
+class _TreeTotals:
     """Totals over the processes inspected so far."""
 
     processes: int = 0
@@ -60,12 +60,12 @@ class _Sums:
     mapped: dict[int, list[Mapping]] = field(default_factory=dict)
 
 
-def read(tree: Tree, library_bytes: int = BUDGET) -> JobFacts:
+def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
     """Inspect a running tree. Processes that exit meanwhile are left out.
 
     :param library_bytes: the budget for copies of mapped libraries.
     """
-    sums = _Sums()
+    sums = _TreeTotals()
     begun, cpu = time.monotonic(), _cpu_seconds(tree)
     for member in tree.living:
         with suppress(*_GONE):
@@ -74,11 +74,11 @@ def read(tree: Tree, library_bytes: int = BUDGET) -> JobFacts:
         connections = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in sums.sockets)
     except ProcessGoneError:
         connections = 0
-    libraries = foreseen(sums.mapped, library_bytes)
+    libraries = predicted_copies(sums.mapped, library_bytes)
     # CPU time is counted in 10 ms ticks, so a shorter interval says nothing.
     time.sleep(max(0.0, begun + _BUSY_SECONDS - time.monotonic()))
     passed = time.monotonic() - begun
-    return JobFacts(
+    return TreeSize(
         processes=sums.processes,
         threads=sums.threads,
         descriptors=sums.descriptors,
@@ -117,7 +117,7 @@ def _cpu_seconds(tree: Tree) -> float:
     return total
 
 
-def _add(sums: _Sums, pid: int) -> None:
+def _add(sums: _TreeTotals, pid: int) -> None:
     status = procfs.status(pid)
     descriptors = procfs.descriptors(pid)
     mappings = procfs.mappings(pid)
@@ -133,7 +133,7 @@ def _add(sums: _Sums, pid: int) -> None:
     )
     for identity, size in _copied_by_criu(pid, descriptors, mappings):
         sums.shared[identity] = size
-    found = carried_files.find(pid, descriptors, mappings)
+    found = carried_files.writable_tmpfs_files(pid, descriptors, mappings)
     sums.carried |= {file.identity: file.stored_bytes for file in found}
     hugetlb = sum(m.size for m in mappings if m.private and m.name.startswith("/anon_hugepage"))
     sums.hugetlb_bytes += min(hugetlb, _bytes(status, "HugetlbPages"))
@@ -173,7 +173,7 @@ def _huge_bytes(pid: int, anonymous: Sequence[Mapping]) -> int:
 
 
 def _copied_by_criu(
-    pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
+    pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> Iterator[tuple[Identity, int]]:
     """Memory that has no name in a file system, mapped or only held open: shared anonymous memory, memfds,
     deleted files. Sizes exclude holes."""
@@ -182,11 +182,11 @@ def _copied_by_criu(
         base / "fd" / str(d.fd) for d in descriptors if d.target.endswith(" (deleted)")
     ]
     for path in paths:
-        if found := _nameless(path):
+        if found := _unlinked_file(path):
             yield found
 
 
-def _nameless(path: Path) -> tuple[Identity, int] | None:
+def _unlinked_file(path: Path) -> tuple[Identity, int] | None:
     try:
         seen = path.stat()
     except OSError:  # closed or unmapped meanwhile
@@ -196,7 +196,7 @@ def _nameless(path: Path) -> tuple[Identity, int] | None:
     return (seen.st_dev, seen.st_ino), 512 * seen.st_blocks
 
 
-def _unique_share(sums: _Sums) -> float:
+def _unique_share(sums: _TreeTotals) -> float:
     """The fraction of the processes' private memory that is unique. Forked processes share pages at the same
     addresses, so we sample every n-th page of the address space in all of them."""
     if sums.processes < 2 or not sums.private_bytes:

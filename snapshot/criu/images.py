@@ -180,7 +180,7 @@ class Vma:
     """Id of the mapped file in files.img."""
 
     @property
-    def carried(self) -> bool:
+    def is_stored(self) -> bool:
         """Whether its pages are ours: private, and not one of the kernel's own mappings."""
         return bool(self.flags & MAP_PRIVATE) and not self.status & (VMA_VDSO | VMA_VVAR | VMA_VSYSCALL)
 
@@ -229,7 +229,7 @@ def mappings_of(mm: Any) -> list[Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class ImagedTask:
+class DumpedTask:
     """One process of the dumped tree, from pstree.img."""
 
     ns_pid: int
@@ -239,10 +239,10 @@ class ImagedTask:
     threads: tuple[int, ...]
 
 
-def tasks(folder: Path) -> list[ImagedTask]:
+def tasks(folder: Path) -> list[DumpedTask]:
     """The dumped tree, parents before children."""
     entries = load(folder / "pstree.img", "pstree", "pstree_entry")
-    return [ImagedTask(e.pid, e.ppid, e.pgid, e.sid, tuple(e.threads)) for e in entries]
+    return [DumpedTask(e.pid, e.ppid, e.pgid, e.sid, tuple(e.threads)) for e in entries]
 
 
 def has_memory(folder: Path, ns_pid: int) -> bool:

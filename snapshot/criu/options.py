@@ -6,7 +6,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu.binary import rpc
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_dir
 
 _GHOST_LIMIT = (1 << 32) - 1
@@ -58,7 +58,7 @@ def _common(images_fd: int, log: str, log_level: int) -> Any:
     )
 
 
-def dump_options(root: Member, images_fd: int, *, log_level: int) -> Any:
+def dump_options(root: TreeProcess, images_fd: int, *, log_level: int) -> Any:
     """Options to dump the tree of `root`; the tree stays alive afterwards."""
     options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid

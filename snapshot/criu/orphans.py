@@ -54,7 +54,7 @@ def prepare_restore(folder: Path) -> None:
         (folder / _SUBREAPER).touch()
 
 
-def beyond_plain_criu(folder: Path) -> list[int]:
+def misparented_by_plain_criu(folder: Path) -> list[int]:
     """The processes that criu alone would give another parent than they had."""
     (root, *others), orphans = images.tasks(folder), read(folder)
     siblings = [t.ns_pid for t in others if t.ns_pid in orphans and t.sid in (root.sid, t.ns_pid)]

@@ -73,7 +73,7 @@ class CriuTimeoutError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Callback:
+class CriuCallback:
     """criu waits at a stage until it is answered."""
 
     stage: str
@@ -82,7 +82,7 @@ class Callback:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class CriuResult:
     """criu's final response."""
 
     success: bool
@@ -161,7 +161,7 @@ class CriuSession:
         self._ended = self.died = True
         return self._death_error(what=self._what, evidence=criu_errors(self._log))
 
-    def next(self, stage: str, limit: timedelta) -> Callback | Outcome:
+    def next(self, stage: str, limit: timedelta) -> CriuCallback | CriuResult:
         """Wait for the next callback or the outcome. `stage` names the expected one in the timeout
         message."""
         self._connection.settimeout(max(limit.total_seconds(), 0.001))
@@ -176,9 +176,9 @@ class CriuSession:
         answer = self._rpc.criu_resp()
         answer.ParseFromString(datagram)
         if answer.type == self._rpc.NOTIFY:
-            return Callback(answer.notify.script, answer.notify.pid)
+            return CriuCallback(answer.notify.script, answer.notify.pid)
         self._ended = True
-        return Outcome(answer.success, answer.cr_errno, answer.cr_errmsg)
+        return CriuResult(answer.success, answer.cr_errno, answer.cr_errmsg)
 
     def _receive(self) -> bytes:
         try:
@@ -192,14 +192,14 @@ class CriuSession:
         """Answer a callback: let criu continue, or make it abort."""
         self._send(self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=go_on))
 
-    def until(self, stage: str, limit: timedelta) -> Callback:
+    def run_until(self, stage: str, limit: timedelta) -> CriuCallback:
         """Accept callbacks until `stage` arrives, and leave that one unanswered.
 
         :raises CriuFailedError: criu exited first.
         """
         while True:
             event = self.next(stage, limit)
-            if isinstance(event, Outcome):
+            if isinstance(event, CriuResult):
                 raise self.failure(event)
             if event.stage == stage:
                 return event
@@ -210,12 +210,12 @@ class CriuSession:
 
         :raises CriuFailedError: criu failed.
         """
-        while isinstance(event := self.next("the end", limit), Callback):
+        while isinstance(event := self.next("the end", limit), CriuCallback):
             self.answer(True)
         if not event.success:
             raise self.failure(event)
 
-    def give_up(self, limit: timedelta) -> None:
+    def abort(self, limit: timedelta) -> None:
         """Make criu abort at its current callback, and wait until it has.
 
         :raises CriuDiedError: it died instead.
@@ -223,15 +223,15 @@ class CriuSession:
         if self._ended:
             return
         no = self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=False).SerializeToString()
-        event: Callback | Outcome | None = None
-        while not isinstance(event, Outcome):
+        event: CriuCallback | CriuResult | None = None
+        while not isinstance(event, CriuResult):
             # If we were interrupted, criu may not have called back yet. It then applies our first answer to
             # its next callback, and may be gone by the time we answer that one.
             with suppress(OSError):
                 self._connection.send(no)
             event = self.next("the end", limit)
 
-    def failure(self, outcome: Outcome) -> CriuFailedError:
+    def failure(self, outcome: CriuResult) -> CriuFailedError:
         errors = criu_errors(self._log) or [outcome.message or f"errno {outcome.errno}"]
         return CriuFailedError(what=self._what, evidence=errors)
 

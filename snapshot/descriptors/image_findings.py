@@ -10,7 +10,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.descriptors import table
-from cw_snapshot.snapshot.descriptors.table import Type
+from cw_snapshot.snapshot.descriptors.table import DescriptorType
 from cw_snapshot.snapshot.files.records import absolute
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 
@@ -55,7 +55,7 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
     return found
 
 
-def _rows(folder: Path) -> Iterator[tuple[Type, str]]:
+def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     tasks, maps = images.tasks(folder), images.memory_maps(folder)
     pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
@@ -78,7 +78,7 @@ def _rows(folder: Path) -> Iterator[tuple[Type, str]]:
                 yield row, f"the job's pid {pid} mapping {vma.start:x}-{vma.end:x}"
 
 
-def _row_of(entry: Any, pids: Collection[int], spaces: Collection[int]) -> Type:
+def _row_of(entry: Any, pids: Collection[int], spaces: Collection[int]) -> DescriptorType:
     fields = {field.name: value for field, value in entry.ListFields() if field.message_type}
     if len(fields) != 1:
         return table.UNKNOWN

@@ -12,10 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.descriptors import table
-from cw_snapshot.snapshot.descriptors.table import Seen, Type
+from cw_snapshot.snapshot.descriptors.table import DescriptorInfo, DescriptorType
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _LIBC = ctypes.CDLL(None)
 _GONE = (FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError)
@@ -24,16 +24,16 @@ _WRITE_LEASE = re.compile(r"^lock:.* LEASE +ACTIVE +WRITE ", re.MULTILINE)
 _PIDFD_THREAD = os.O_EXCL
 
 
-def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """The table's refusals about these processes. What they close meanwhile is left out."""
     for row, evidence in rows(facts):
         if row.refusal:
             yield replace(row.refusal, evidence=evidence)
 
 
-def rows(facts: Sequence[ProcessFacts]) -> Iterator[tuple[Type, str]]:
+def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
     """The row of each descriptor and mapped object, with the evidence that names it."""
-    reader = _Reader({one.member.pid for one in facts})
+    reader = _Classifier({one.member.pid for one in facts})
     for one in facts:
         pid = one.member.pid
         for d in one.descriptors:
@@ -49,17 +49,17 @@ def rows(facts: Sequence[ProcessFacts]) -> Iterator[tuple[Type, str]]:
                 yield table.MEMFD_PROGRAM, f"{one.who} exe -> {program}"
 
 
-class _Reader:
+class _Classifier:
     """Asks each file system, and about each mapped file, only once."""
 
     def __init__(self, pids: set[int]) -> None:
         self._pids = pids
         self._file_systems: dict[int, int] = {}
-        self._mapped: dict[tuple[str, int, str], Type] = {}
+        self._mapped: dict[tuple[str, int, str], DescriptorType] = {}
 
-    def descriptor(self, pid: int, one: procfs.Descriptor) -> Type:
+    def descriptor(self, pid: int, one: procfs.OpenDescriptor) -> DescriptorType:
         link = f"/proc/{pid}/fd/{one.fd}"
-        seen = self._look(one.target, link)
+        seen = self._inspect(one.target, link)
         if one.target.startswith(table.PIDFD_NAMES):
             seen = replace(seen, outside=self._leads_outside(procfs.fdinfo(pid, one.fd)))
         elif seen.file_system == table.NSFS:
@@ -70,28 +70,30 @@ class _Reader:
             return table.WRITE_LEASE
         return table.classify(seen)
 
-    def mapping(self, one: ProcessFacts, m: procfs.Mapping) -> Type:
+    def mapping(self, one: ProcessInfo, m: procfs.Mapping) -> DescriptorType:
         if m.name.startswith("socket:["):  # a packet socket's ring: its descriptor decides
             return table.RAW
         if not m.name.startswith("/") or m.name.startswith("/SYSV"):
-            return table.classify(Seen(m.name, outside=not one.own_ipc))
+            return table.classify(DescriptorInfo(m.name, outside=not one.own_ipc))
         if (key := (m.device, m.inode, m.name)) not in self._mapped:
             link = f"/proc/{one.member.pid}/map_files/{m.start:x}-{m.end:x}"
-            self._mapped[key] = table.classify(self._look(m.name, link))
+            self._mapped[key] = table.classify(self._inspect(m.name, link))
         return self._mapped[key]
 
-    def _look(self, name: str, link: str) -> Seen:
+    def _inspect(self, name: str, link: str) -> DescriptorInfo:
         try:
             if name.startswith("socket:["):
-                return Seen(name, protocol=os.getxattr(link, "system.sockprotoname").rstrip(b"\0").decode())
+                return DescriptorInfo(
+                    name, protocol=os.getxattr(link, "system.sockprotoname").rstrip(b"\0").decode()
+                )
             file = Path(link).stat()
         except _GONE:
             raise
         except OSError:
-            return Seen(name)
+            return DescriptorInfo(name)
         if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):  # a disk needs no asking
-            self._file_systems[file.st_dev] = _magic(link)
-        return Seen(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
+            self._file_systems[file.st_dev] = _file_system_magic(link)
+        return DescriptorInfo(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
 
     def _leads_outside(self, fdinfo: str) -> bool:
         """The pid is -1 once the process is reaped. One that was forked after our look has a known parent."""
@@ -103,7 +105,7 @@ class _Reader:
         return not inside and (procfs.PROC / str(pid)).exists()
 
 
-def _magic(path: str) -> int:
+def _file_system_magic(path: str) -> int:
     """f_type, the first field of `struct statfs`, which os.statvfs leaves out; 0 on failure."""
     answer = (ctypes.c_long * 32)()
     _LIBC.statfs(os.fsencode(path), answer)

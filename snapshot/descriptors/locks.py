@@ -20,11 +20,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import FileRecord, absolute, leading
+from cw_snapshot.snapshot.files.records import FileRecord, absolute, primary_records
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import Held, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path, stat_path
 
 KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
 """By criu's flag (criu/include/file-lock.h)."""
@@ -36,7 +36,7 @@ _CONFLICTS = {"flock": ("FLOCK",), "POSIX": ("POSIX", "OFDLCK"), "OFD": ("POSIX"
 
 
 @dataclass(frozen=True, slots=True)
-class Lock:
+class JobFileLock:
     """One lock of the job."""
 
     path: str
@@ -59,7 +59,7 @@ class Lock:
         )
 
 
-def imaged(folder: Path) -> list[Lock]:
+def from_images(folder: Path) -> list[JobFileLock]:
     """The locks in criu's images, on files that others can reach by name."""
     if not (locks := images.locks(folder)):
         return []
@@ -68,35 +68,35 @@ def imaged(folder: Path) -> list[Lock]:
     names = {e.id: e.reg.name for e in entries if e.HasField("reg") and not (e.id in deleted or e.reg.ext)}
     files = {(p, e.fd): e.id for p in {lock.pid for lock in locks} for e in images.descriptors(folder, p)}
     found = (
-        Lock(absolute(name), KINDS[lock.flag], lock.type == fcntl.F_WRLCK, lock.start, lock.len)
+        JobFileLock(absolute(name), KINDS[lock.flag], lock.type == fcntl.F_WRLCK, lock.start, lock.len)
         for lock in locks
         if (name := names.get(files.get((lock.pid, lock.fd)))) and lock.flag in KINDS
     )
     return list(dict.fromkeys(found))
 
 
-def findings(locks: Iterable[Lock], root: Root) -> Iterator[Finding]:
+def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
     """A refusal for each file on which a lock can't be had. Missing files are for the files' rules."""
     refused: set[str] = set()
     for lock in locks:
-        with suppress(OSError), hold(lock.path, root) as file:
+        with suppress(OSError), open_path(lock.path, root) as file:
             if lock.path not in refused and _is_taken(lock, file):
                 refused.add(lock.path)
                 others = holders.of_file(lock.path, file.stat)
                 others = (one for one in others if lock.conflicts(procfs.fdinfo(one.pid, one.fd)))
-                who = holders.told(others, "a process on another node, or one that we can't see")
+                who = holders.describe_first(others, "a process on another node, or one that we can't see")
                 yield _refusal(
                     "somebody else has a file that the job had locked", f"{lock.path} ({lock.kind})", who
                 )
 
 
-def leased(records: Iterable[FileRecord], root: Root) -> Iterator[Finding]:
+def lease_findings(records: Iterable[FileRecord], root: Root) -> Iterator[Finding]:
     """Refusals about others' leases. Opening such a file waits up to 45 s, and signals the holder."""
     lines = _LINE.findall((procfs.PROC / "locks").read_text())
     inodes = {int(inode) for kind, _, inode, _, _ in lines if kind == "LEASE"}
-    for record in leading(records) if inodes else ():
+    for record in primary_records(records) if inodes else ():
         with suppress(OSError):
-            file = look(record.path, root)
+            file = stat_path(record.path, root)
             for one in holders.of_file(record.path, file) if file.st_ino in inodes else ():
                 held = {line[:2] for line in _LINE.findall(procfs.fdinfo(one.pid, one.fd))}
                 if ("LEASE", "WRITE") in held or (("LEASE", "READ") in held and record.writable):
@@ -108,7 +108,7 @@ def _refusal(what: str, file: str, who: str) -> Finding:
     return Finding("file-lock", Severity.REFUSAL, what, f"{file}, held {who}", fix)
 
 
-def _is_taken(lock: Lock, file: Held) -> bool:
+def _is_taken(lock: JobFileLock, file: PathHandle) -> bool:
     """A flock or lease can only be tested by taking it for an instant."""
     if not (stat.S_ISREG(file.stat.st_mode) or stat.S_ISDIR(file.stat.st_mode)):
         return False  # opening a FIFO or device has effects

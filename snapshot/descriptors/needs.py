@@ -12,8 +12,8 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.descriptors import locks as file_locks
-from cw_snapshot.snapshot.descriptors.locks import Lock
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.descriptors.locks import JobFileLock
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
 KEY = "node_needs"
 """In a tree's metadata. Snapshots of the first two releases lack it."""
@@ -27,7 +27,7 @@ _HUGE_SHIFT, _MAP_NORESERVE = 26, 0x4000
 class NodeNeeds:
     """Everything here is known from criu's images."""
 
-    locks: list[Lock] = field(default_factory=list)
+    locks: list[JobFileLock] = field(default_factory=list)
     special_files: list[dict[str, Any]] = field(default_factory=list)
     """Devices and symbolic links: `path` and `mode`."""
     deleted_in: list[str] = field(default_factory=list)
@@ -47,22 +47,22 @@ class NodeNeeds:
         return {name: value for name, value in asdict(self).items() if value}
 
 
-def of_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
+def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
     """The needs that a take has recorded. Names that a later version adds are skipped."""
     data = metadata.get(KEY, {})
     known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
-    return NodeNeeds(**{**known, "locks": [Lock(**lock) for lock in data.get("locks", ())]})
+    return NodeNeeds(**{**known, "locks": [JobFileLock(**lock) for lock in data.get("locks", ())]})
 
 
-def imaged(folder: Path) -> NodeNeeds:
+def from_images(folder: Path) -> NodeNeeds:
     """The needs of the images in `folder`."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    needs = NodeNeeds(file_locks.imaged(folder))
+    needs = NodeNeeds(file_locks.from_images(folder))
     regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}
     deleted = images.remapped(folder)
     gone = {absolute(regs[file].name) for file in deleted if file in regs}
     needs.deleted_in.extend(
-        sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_S_OWN)})
+        sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_FS_PREFIXES)})
     )
     for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
         regs.pop(file, None)  # criu makes those
@@ -70,7 +70,9 @@ def imaged(folder: Path) -> NodeNeeds:
         absolute(r.name): r.mode for r in regs.values() if stat.S_ISCHR(r.mode) or stat.S_ISLNK(r.mode)
     }
     needs.special_files.extend(
-        {"path": path, "mode": mode} for path, mode in special.items() if not path.startswith(KERNEL_S_OWN)
+        {"path": path, "mode": mode}
+        for path, mode in special.items()
+        if not path.startswith(KERNEL_FS_PREFIXES)
     )
     if fifos := {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}:
         filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.descriptors.needs import NodeNeeds
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, look, look_at_name
+from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_path, stat_path
 from cw_snapshot.snapshot.network import bound_ports
 
 _HUGE_PAGES = Path("/sys/kernel/mm/hugepages")
@@ -37,11 +37,11 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
             yield _refuse("deleted-file", what, why, "make it a writable folder")
     for path in needs.filled_fifos:
         with suppress(OSError):
-            if holder := next(holders.of_file(path, look(path, root)), None):
+            if holder := next(holders.of_file(path, stat_path(path, root)), None):
                 what = "a FIFO is still open, so the job could read its unread bytes twice"
                 yield _refuse("fifo-in-use", what, f"{path}, by {holder}", "end that process first")
     for name in needs.abstract_names:
-        yield from _about_name(name)
+        yield from _check_abstract_name(name)
     if needs.interfaces:
         here = {text for index, name in socket.if_nameindex() for text in (name, f"#{index}")}
         for interface in sorted(set(needs.interfaces) - here):
@@ -50,13 +50,13 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     for kind, _, port in (one.partition(":") for one in needs.dual_stack):
         yield from bound_ports.findings([{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}"}])
     for one in needs.huge_pages:
-        yield from _about_huge_pages(one["exponent"], one["bytes"])
+        yield from _check_huge_pages(one["exponent"], one["bytes"])
 
 
 def _difference(path: str, mode: int, root: Root) -> str:
     """criu compares type and permissions (criu/files-reg.c, open_path)."""
     try:
-        now = (look_at_name if stat.S_ISLNK(mode) else look)(path, root).st_mode
+        now = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
     except OSError as error:
         return str(error.strerror)
     return "" if now == mode else f"it is {stat.filemode(now)}, and was {stat.filemode(mode)}"
@@ -65,14 +65,14 @@ def _difference(path: str, mode: int, root: Root) -> str:
 def _why_not_writable(path: Path, root: Root) -> str:
     """criu takes the nearest of these that exists (criu/files-reg.c, create_ghost)."""
     for nearest in (path, *path.parents):
-        with suppress(OSError), hold(nearest, root) as found:
+        with suppress(OSError), open_path(nearest, root) as found:
             if not stat.S_ISDIR(found.stat.st_mode):
                 return f"{nearest}: it is not a folder"
             return f"{nearest}: it is read-only" if os.fstatvfs(found.fd).f_flag & os.ST_RDONLY else ""
     return ""
 
 
-def _about_name(typed: str) -> Iterator[Finding]:
+def _check_abstract_name(typed: str) -> Iterator[Finding]:
     kind, _, digits = typed.partition(":")
     name = bytes.fromhex(digits)
     try:
@@ -89,12 +89,12 @@ def _about_name(typed: str) -> Iterator[Finding]:
             yield _refuse(
                 "socket-name-in-use",
                 "the abstract name of a unix socket of the job is in use here",
-                f"{os.fsdecode(text)}, {holders.told(holders.find(sockets.__contains__))}",
+                f"{os.fsdecode(text)}, {holders.describe_first(holders.find(sockets.__contains__))}",
                 f"kill the process that holds it, {_ELSEWHERE}",
             )
 
 
-def _about_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
+def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
     """Documentation/admin-guide/mm/hugetlbpage.rst."""
     page = 1 << exponent if exponent else procfs.meminfo().get("Hugepagesize", 1 << 21)
     pool, free = _HUGE_PAGES / f"hugepages-{page >> 10}kB", 0

@@ -13,7 +13,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.descriptors import table
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _BOTH = stat.S_IRUSR | stat.S_IWUSR
 _FIFO = Finding(
@@ -25,10 +25,10 @@ _FIFO = Finding(
 )
 
 
-def findings(facts: Sequence[ProcessFacts], stdio_of: Collection[int]) -> Iterator[Finding]:
+def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterator[Finding]:
     """:param stdio_of: the processes whose descriptors 0, 1 and 2 a restore connects anew."""
     ends: dict[str, int] = {}
-    first: dict[str, tuple[ProcessFacts, int]] = {}
+    first: dict[str, tuple[ProcessInfo, int]] = {}
     for one in facts:
         for d in (d for d in one.descriptors if d.target.startswith(("pipe:[", "/"))):
             with suppress(OSError):
@@ -63,7 +63,7 @@ def _ends(link: str) -> int:
 def _has_peer(pid: int, fd: int) -> bool:
     """Whether the other end is open (pipe(7)). It spares most takes the search of all processes."""
     try:
-        copy = procfs.copy_of(pid, fd)
+        copy = procfs.copy_descriptor(pid, fd)
     except OSError:
         return False
     try:

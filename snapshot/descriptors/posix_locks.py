@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.descriptors.locks import FLOCK
 from cw_snapshot.snapshot.kernel import injected_calls, procfs
 from cw_snapshot.snapshot.kernel.architecture import sve_bits
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 _LINE = re.compile(r"^lock:.* POSIX +ADVISORY +(READ|WRITE) .* (\d+) (\d+|EOF)$", re.MULTILINE)
 _MAGIC = 0x54323616
@@ -34,7 +34,7 @@ class LockLostError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def add_inherited(folder: Path, members: Sequence[Member]) -> None:
+def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
     """In the pause: add the locks that a process holds through a descriptor that it shares with another.
 
     criu drops the locks of every descriptor but the first of an open file (criu/files.c, do_dump_gen_file).
@@ -42,19 +42,19 @@ def add_inherited(folder: Path, members: Sequence[Member]) -> None:
     """
     if len(members) < 2:
         return
-    sharers: dict[int, dict[Member, int]] = {}
+    sharers: dict[int, dict[TreeProcess, int]] = {}
     for member in members:
         for one in images.descriptors(folder, member.ns_pid):
             if one.type == _REGULAR and one.fd > 2:
                 sharers.setdefault(one.id, {}).setdefault(member, one.fd)
     shared = (one for group in sharers.values() if len(group) > 1 for one in group.items())
-    found = [lock for member, fd in shared for lock in _held(member, fd)]
+    found = [lock for member, fd in shared for lock in _locks_of(member, fd)]
     if found:
         known = images.locks(folder)
         images.create(folder / "filelocks.img", _MAGIC, known + [lock for lock in found if lock not in known])
 
 
-def take_again(folder: Path, members: Sequence[Member], limit: timedelta) -> list[str]:
+def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) -> list[str]:
     """When criu has released a stopped tree: take the locks that it lacks. Returns notes for the user.
 
     criu maps files after it has locked them, and closing any descriptor of a file ends the process's POSIX
@@ -62,7 +62,11 @@ def take_again(folder: Path, members: Sequence[Member], limit: timedelta) -> lis
     """
     by_pid, notes = {member.ns_pid: member for member in members}, []
     for lock in images.locks(folder):
-        if lock.flag == _POSIX and (member := by_pid.get(lock.pid)) and lock not in _held(member, lock.fd):
+        if (
+            lock.flag == _POSIX
+            and (member := by_pid.get(lock.pid))
+            and lock not in _locks_of(member, lock.fd)
+        ):
             path = os.readlink(f"/proc/{member.pid}/fd/{lock.fd}")
             asked = FLOCK.pack(lock.type, os.SEEK_SET, lock.start, lock.len, 0)
             if sve_bits():
@@ -70,13 +74,13 @@ def take_again(folder: Path, members: Sequence[Member], limit: timedelta) -> lis
                     f"the job has lost its POSIX lock on {path}: taking it would destroy SVE registers"
                 )
             elif why := injected_calls.run(
-                [injected_calls.Call(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
+                [injected_calls.InjectedCall(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
             ):
                 raise LockLostError(path=path, why=why)
     return notes
 
 
-def _held(member: Member, fd: int) -> list[Any]:
+def _locks_of(member: TreeProcess, fd: int) -> list[Any]:
     """The process's locks through one descriptor, as criu's images have them."""
     return [
         images.message("file_lock", "file_lock_entry")(

@@ -11,11 +11,11 @@ import stat
 from dataclasses import dataclass
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu.backend import AmdBackend, Needs
+from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature
 
 
 @dataclass(frozen=True, slots=True)
-class Type:
+class DescriptorType:
     """One row: either a restore's need and the modules that see to it, or a refusal."""
 
     name: str
@@ -28,18 +28,20 @@ class Type:
     """A restore can work, so after `--force`, `--stop` may end the job."""
 
 
-TABLE: list[Type] = []
+TABLE: list[DescriptorType] = []
 
 
-def _row(name: str, need: str = "nothing", *checks: str) -> Type:
-    TABLE.append(Type(name, need, checks))
+def _row(name: str, need: str = "nothing", *checks: str) -> DescriptorType:
+    TABLE.append(DescriptorType(name, need, checks))
     return TABLE[-1]
 
 
 def _refused(
     code: str, name: str, what: str, fix: str = "close it before the take", *, forcible: bool = False
-) -> Type:
-    TABLE.append(Type(name, refusal=Finding(code, Severity.REFUSAL, what, fix=fix), forcible=forcible))
+) -> DescriptorType:
+    TABLE.append(
+        DescriptorType(name, refusal=Finding(code, Severity.REFUSAL, what, fix=fix), forcible=forcible)
+    )
     return TABLE[-1]
 
 
@@ -130,7 +132,7 @@ NVIDIA = _refused(
     "the job uses GPUs",
     "read docs/guides/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
 )
-AMD = _refused("gpu-amd", "AMD GPU", *AmdBackend.lacking(Needs.CHECKPOINTS))
+AMD = _refused("gpu-amd", "AMD GPU", *AmdBackend.missing_support(DriverFeature.CHECKPOINTS))
 RDMA = _refused(
     "uverbs",
     "RDMA device",
@@ -200,7 +202,7 @@ UNKNOWN = _refused(
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class DescriptorInfo:
     """What /proc shows of a descriptor or mapping. What could not be read is 0 or empty."""
 
     name: str
@@ -268,7 +270,7 @@ _PTS_MAJOR = 136
 PIDFD_NAMES = ("anon_inode:[pidfd]", "pidfd:[")
 
 
-def classify(seen: Seen) -> Type:
+def classify(seen: DescriptorInfo) -> DescriptorType:
     """The row of a descriptor or mapping."""
     name, kind = seen.name, stat.S_IFMT(seen.mode)
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps

@@ -14,21 +14,21 @@ from typing import Any
 
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
-from cw_snapshot.snapshot.files.take.required_paths import Place
+from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 
 _TESTS = {os.R_OK: "-r", os.W_OK: "-w", os.X_OK: "-x"}
 _PATHS_A_LINE = 256
 
 
 def lines(
-    metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[Place], owner: int
+    metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
 ) -> Iterator[str]:
     """Calls of `may` and `may_make`; none for root's job."""
     if not owner:
         return
     # An older snapshot names no log; it is the root's output.
     given = {*metadata.get(access_modes.GIVEN, metadata["stdio"].values())}
-    ours = {r.path for r in files if r.our_launcher or OLD_COPY.match(r.path)}
+    ours = {r.path for r in files if r.is_own_binary or OLD_COPY.match(r.path)}
     opens = dict(metadata.get(access_modes.KEY, {}))
     for record in files:
         only_runs = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH

@@ -10,25 +10,25 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.export.pages import PagesImage, add_memory
-from cw_snapshot.snapshot.export.script import CARRIED, LOCK, PlainTree, carried_name, page, script
+from cw_snapshot.snapshot.export.script import CARRIED, LOCK, ExportedTree, carried_name, instructions, script
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
-from cw_snapshot.snapshot.files.records import FileRecord, leading
+from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, edit_images
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.image_edits import repairs
 from cw_snapshot.snapshot.image_edits.skeleton import (
     append_to_log,
-    come_back_running,
-    forget_death_signal,
+    clear_death_signal,
+    mark_running,
     outside_pipes,
     pid_floor,
     used_pids,
 )
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel_files.open_files import Kind
+from cw_snapshot.snapshot.kernel_files.open_files import KernelFileKind
 from cw_snapshot.snapshot.kernel_files.restore import for_plain_criu
-from cw_snapshot.snapshot.libraries.restore import origin
+from cw_snapshot.snapshot.libraries.restore import original_path
 from cw_snapshot.snapshot.libraries.take import KEY
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.metadata import platform_info, privileges
@@ -47,7 +47,7 @@ class NotExportableError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class PlainRestore:
+class CriuExport:
     """The folder of one tree. Call the methods in the order they are defined.
 
     :param folder: new, of mode 0700.
@@ -59,7 +59,9 @@ class PlainRestore:
         self._metadata = metadata
         files, copies = [FileRecord.from_json(record) for record in metadata["files"]], metadata.get(KEY, {})
         self._old = [
-            replace(f, carried=copies[f.path]) for f in files if f.path in copies and origin(f) != f.path
+            replace(f, carried=copies[f.path])
+            for f in files
+            if f.path in copies and original_path(f) != f.path
         ]
         """The libraries that an earlier restore gave to the job. No machine has them."""
         self._files = [f for f in files if f.id not in {old.id for old in self._old}]
@@ -103,27 +105,27 @@ class PlainRestore:
         :param user: as in :func:`privileges.owner_of`.
         """
         folder, metadata = self._folder, self._metadata
-        if pids := orphans.beyond_plain_criu(folder):
+        if pids := orphans.misparented_by_plain_criu(folder):
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
                 advice="restore it with `cw-snapshot restore`",
             )
-        if log_pipe.polled(folder, metadata.get(access_modes.GIVEN, ())):
+        if log_pipe.is_watched_by_epoll(folder, metadata.get(access_modes.GIVEN, ())):
             raise NotExportableError(
                 why="the job watches its stdout with epoll, and plain criu would make that a file",
                 advice="restore it with `cw-snapshot restore`",
             )
         kernel_s = for_plain_criu(folder)
-        if late := [file.path for file in kernel_s if file.kind is Kind.THREAD]:
+        if late := [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]:
             raise NotExportableError(
                 why=f"criu can't open {late[0]} again", advice="restore it with `cw-snapshot restore`"
             )
-        grows = {f.path for f in leading(self._files) if f.writable and f.append}
+        grows = {f.path for f in primary_records(self._files) if f.writable and f.append}
         edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
         self._point_at_old_libraries()
         repairs.before_export(folder)
-        forget_death_signal(folder)
-        come_back_running(folder, metadata["stopped_before"])
+        clear_death_signal(folder)
+        mark_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
         append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
         used = used_pids(folder)
@@ -132,8 +134,8 @@ class PlainRestore:
         if table:
             _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)
         owner = privileges.owner_of(metadata, user)
-        asked = privileges.of_images(folder, owner)
-        tree = PlainTree(
+        asked = privileges.needed_by_images(folder, owner)
+        tree = ExportedTree(
             title,
             metadata,
             self._files,
@@ -145,7 +147,7 @@ class PlainRestore:
             datagram_peers.paths(folder),
             recreated_files.folders(folder, owner) if owner else (),
         )
-        _write(folder / "RESTORE.md", page(tree), 0o600)
+        _write(folder / "RESTORE.md", instructions(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)
 
     def _point_at_old_libraries(self) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 
 from cw_snapshot.snapshot.descriptors import needs
 from cw_snapshot.snapshot.export import access
-from cw_snapshot.snapshot.files.records import FileRecord, leading
+from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 from cw_snapshot.snapshot.files.take import required_paths
-from cw_snapshot.snapshot.files.take.required_paths import Need
+from cw_snapshot.snapshot.files.take.required_paths import PathKind
 from cw_snapshot.snapshot.kernel_files import open_files
 from cw_snapshot.snapshot.metadata import privileges
 
@@ -195,7 +195,7 @@ You also need:
 
 
 @dataclass(frozen=True, slots=True)
-class PlainTree:
+class ExportedTree:
     """The inputs for the script and the page."""
 
     title: str
@@ -218,7 +218,7 @@ class PlainTree:
     """The folders of the sockets and deleted files of an owner other than root."""
 
 
-def script(tree: PlainTree) -> bytes:
+def script(tree: ExportedTree) -> bytes:
     """The text of `restore.sh`."""
     options = list(_OPTIONS)
     options += [f"--inherit-fd {shlex.quote(f'fd[{fd}]:{pipe}')}" for pipe, fd in tree.pipes.items()]
@@ -237,7 +237,7 @@ def script(tree: PlainTree) -> bytes:
     return os.fsencode(text)
 
 
-def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Place]) -> list[str]:
+def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.RequiredPath]) -> list[str]:
     """Many paths a line: a process for each would take a second for a training's libraries."""
     paths: dict[str, list[str]] = {}
     for place in places:
@@ -253,16 +253,16 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Pl
 
 
 def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
-    for lock in needs.of_metadata(metadata).locks:
+    for lock in needs.from_metadata(metadata).locks:
         if lock.kind != "lease":  # criu does not wait for one
             last = lock.start + lock.length - 1 if lock.length else sys.maxsize
             access = "exclusive" if lock.write else "shared"
             yield shlex.join(["unlocked", lock.kind, access, str(lock.start), str(last), lock.path])
 
 
-def _file_lines(tree: PlainTree) -> list[str]:
+def _file_lines(tree: ExportedTree) -> list[str]:
     """All checks, then all changes. Every word is quoted."""
-    files, places = leading(tree.files), required_paths.of_metadata(tree.metadata)
+    files, places = primary_records(tree.files), required_paths.from_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
@@ -271,14 +271,14 @@ def _file_lines(tree: PlainTree) -> list[str]:
     checks += [
         f"[ -e {shlex.quote(file.path)} ] || "
         + shlex.join(["fail", f"the job holds {file.path}, which is not here"])
-        for file in open_files.of_metadata(tree.metadata)
-        if file.kind is open_files.Kind.NODE
+        for file in open_files.from_metadata(tree.metadata)
+        if file.kind is open_files.KernelFileKind.NODE
     ]
     checks += _lock_lines(tree.metadata)
     changes = [
         shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
         for p in places
-        if p.need in (Need.FOLDER, Need.ABOVE) and p.volatile and p.made
+        if p.need in (PathKind.FOLDER, PathKind.ABOVE) and p.volatile and p.made
     ]
     for record in files:
         grows = record.writable and record.append
@@ -289,7 +289,7 @@ def _file_lines(tree: PlainTree) -> list[str]:
             seconds, fraction = divmod(record.mtime_ns, 10**9)
             checks.append(shlex.join(["untouched", f"{seconds}.{fraction:09}", record.path]))
         if record.carried or grows:
-            asked = privileges.of_files([record], tree.owner)
+            asked = privileges.needed_by_files([record], tree.owner)
             checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]
             mode, owner = f"{record.mode & _PERMISSIONS:o}", f"{record.uid}:{record.gid}"
             changes.append(shlex.join(["there", copy, mode, owner, record.path]))
@@ -301,13 +301,13 @@ def carried_name(record: FileRecord) -> str:
     return record.carried.replace("/", "-")
 
 
-def page(tree: PlainTree) -> bytes:
+def instructions(tree: ExportedTree) -> bytes:
     """The text of `RESTORE.md`."""
-    files = leading(tree.files)
+    files = primary_records(tree.files)
     written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
-    places = [place for place in required_paths.of_metadata(tree.metadata) if place.path != "/"]
-    more = [f"- the folder `{p.path}`;" for p in places if p.need in (Need.FOLDER, Need.ABOVE)]
-    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is Need.FIFO]
+    places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]
+    more = [f"- the folder `{p.path}`;" for p in places if p.need in (PathKind.FOLDER, PathKind.ABOVE)]
+    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is PathKind.FIFO]
     more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
     connections = [s for s in tree.metadata["sockets"] if s["kind"] == "tcp"]
     if used := sorted({s["local"].rpartition(":")[0] for s in connections}):

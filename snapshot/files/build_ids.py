@@ -13,9 +13,9 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-_SEEN_BYTES = 1 << 20
+_VISIBLE_BYTES = 1 << 20
 """criu/files-reg.c, BUILD_ID_MAP_SIZE."""
-_LONGEST = 512
+_MAX_ID_BYTES = 512
 _PT_NOTE = 4
 _NT_GNU_BUILD_ID = 3
 _NOTE = struct.Struct("<III")
@@ -24,7 +24,7 @@ _WORD = 4
 
 
 @dataclass(frozen=True, slots=True)
-class _Layout:
+class _ElfLayout:
     """Where an ELF file of one class keeps what is needed (elf.h)."""
 
     header_bytes: int
@@ -35,8 +35,8 @@ class _Layout:
 
 
 _LAYOUTS = {
-    1: _Layout(52, struct.Struct("<28xI12xH6x"), struct.Struct("<II8xI12x")),
-    2: _Layout(64, struct.Struct("<32xQ16xH6x"), struct.Struct("<I4xQ16xQ16x")),
+    1: _ElfLayout(52, struct.Struct("<28xI12xH6x"), struct.Struct("<II8xI12x")),
+    2: _ElfLayout(64, struct.Struct("<32xQ16xH6x"), struct.Struct("<I4xQ16xQ16x")),
 }
 
 
@@ -47,19 +47,19 @@ def build_id(path: Path) -> str:
     except OSError:
         return ""
     try:
-        return _Seen(fd).build_id()
+        return _ElfReader(fd).build_id()
     except OSError:
         return ""
     finally:
         os.close(fd)
 
 
-class _Seen:
+class _ElfReader:
     """The part of an open file that criu would read."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._size = min(os.fstat(fd).st_size, _SEEN_BYTES)
+        self._size = min(os.fstat(fd).st_size, _VISIBLE_BYTES)
 
     def _read(self, start: int, size: int) -> bytes:
         """Return nothing unless the whole range is visible to criu."""
@@ -78,12 +78,12 @@ class _Seen:
             if not (entry := self._read(at, layout.segment.size)):
                 break
             kind, start, size = layout.segment.unpack(entry)
-            if kind == _PT_NOTE and start and (found := self._note(start, size)):
-                return self._described(*found)
+            if kind == _PT_NOTE and start and (found := self._find_note(start, size)):
+                return self._read_id(*found)
             at += layout.segment.size
         return ""
 
-    def _note(self, start: int, size: int) -> tuple[int, int, int] | None:
+    def _find_note(self, start: int, size: int) -> tuple[int, int, int] | None:
         """Where the first note of a build-id in a segment begins, and the sizes of its name and
         description."""
         if size >> 63:  # in criu the end lies before the segment then
@@ -98,8 +98,8 @@ class _Seen:
             at += _NOTE.size + _padded(name_size) + _padded(described)
         return None
 
-    def _described(self, note: int, name_size: int, size: int) -> str:
-        if not 0 < size <= _LONGEST:
+    def _read_id(self, note: int, name_size: int, size: int) -> str:
+        if not 0 < size <= _MAX_ID_BYTES:
             return ""
         found = self._read(note + _NOTE.size + _padded(name_size), size)
         return found.ljust(_padded(size), b"\0").hex() if found else ""

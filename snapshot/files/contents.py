@@ -17,10 +17,10 @@ from blake3 import blake3
 from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Descriptor, Mapping
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Mapping, OpenDescriptor
 
 _READ_BYTES = 16 << 20
 """Bytes read between two deadline checks; takes 10 ms."""
@@ -29,7 +29,7 @@ _ZEROS = bytes(1 << 20)
 Part = tuple[int, bytes | memoryview]
 
 
-class CarriedBytes:
+class FileContents:
     """The bytes of a file in our memory, without its holes; a source like those of `spool`.
 
     :param parts: offset, a multiple of the page size, and bytes of each piece, in order.
@@ -48,7 +48,7 @@ class CarriedBytes:
         in_time: Callable[[], None] = lambda: None,
         spend: Callable[[int], None] = lambda _: None,
         buffer: memoryview | None = None,
-    ) -> CarriedBytes:
+    ) -> FileContents:
         """Read the first `size` bytes of a file.
 
         :param in_time: called periodically; raises when it takes too long.
@@ -80,9 +80,9 @@ class CarriedBytes:
     def parts(self) -> Sequence[Part]:
         return self._parts
 
-    def is_in(self, path: Path) -> bool:
+    def is_prefix_of(self, path: Path) -> bool:
         """Whether a file begins with these bytes."""
-        other = CarriedBytes.read(path, self.size)
+        other = FileContents.read(path, self.size)
         if other.runs() == self.runs():
             return list(other.parts) == list(self.parts)
         return other.digest() == self.digest()  # its holes are elsewhere
@@ -131,7 +131,7 @@ def _next_data(fd: int, at: int) -> int | None:
 def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
     """Whether a file's bytes live in memory only."""
     try:
-        return look(path, root).st_dev in tmpfs_below(root)
+        return stat_path(path, root).st_dev in tmpfs_below(root)
     except OSError:
         return False
 
@@ -160,7 +160,7 @@ def _devices(mountinfo: bytes, kinds: Collection[str]) -> set[int]:
 
 
 @dataclass(frozen=True, slots=True)
-class InMemory:
+class TmpfsFile:
     """A linked file on a tmpfs that a process can change."""
 
     identity: tuple[int, int]
@@ -173,10 +173,12 @@ class InMemory:
     mapped: bool
 
 
-def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]) -> list[InMemory]:
+def writable_tmpfs_files(
+    pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
+) -> list[TmpfsFile]:
     """The files of a living process that would be carried, each one once."""
     base = procfs.PROC / str(pid)
-    found: dict[tuple[int, int], InMemory] = {}
+    found: dict[tuple[int, int], TmpfsFile] = {}
     try:
         devices = tmpfs_devices(pid)
     except OSError:
@@ -187,7 +189,7 @@ def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping
             seen = path.stat()
             if seen.st_dev in devices and stat.S_ISREG(seen.st_mode) and seen.st_nlink:
                 identity = seen.st_dev, seen.st_ino
-                made = InMemory(identity, where, seen.st_size, 512 * seen.st_blocks, mapped)
+                made = TmpfsFile(identity, where, seen.st_size, 512 * seen.st_blocks, mapped)
                 found.setdefault(identity, made)
 
     for m in mappings:

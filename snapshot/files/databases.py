@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.files.records import FileRecord
 _SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
 _COMMON_NAME = re.compile(r"\.(db|sqlite3?|duckdb|mdb|wal)$|/MANIFEST-\d+$")
 """Any file may be called so. A store that spans files locks one of them, or a file beside them."""
-_OF_A_SERVER = re.compile(
+_SERVER_FILE = re.compile(
     r"""\.(ibd|wt|aof)$  # InnoDB, WiredTiger, Redis
     | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d{3,}(_fsm|_vm|\.\d+)?$  # PostgreSQL""",
     re.VERBOSE,
@@ -50,20 +50,20 @@ def has_companion(path: str, paths: Collection[str], locked: Collection[str]) ->
     )
 
 
-def is_named_so(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
+def has_database_name(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
     """Whether it has a database's name, and the job's locks don't contradict that.
 
     :param locked: None if the locks are not known.
     """
     folder = dirname(path)
-    if _OF_A_SERVER.search(path):
+    if _SERVER_FILE.search(path):
         return True
     if _LEVELDB_LOG.fullmatch(basename(path)):
         return any(is_manifest(other) and dirname(other) == folder for other in paths)
     return bool(_COMMON_NAME.search(path)) and (locked is None or folder in map(dirname, locked))
 
 
-def is_used_so(record: FileRecord, locked: Collection[str]) -> bool:
+def is_used_like_database(record: FileRecord, locked: Collection[str]) -> bool:
     """Whether the job locks it and writes it in place."""
     return record.path in locked and not record.sequential and record.size > _LOCK_FILE_BYTES
 

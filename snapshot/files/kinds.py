@@ -19,18 +19,18 @@ from cw_snapshot.snapshot.files.records import FileRecord
 SQLITE_MAGIC = b"SQLite format 3\0"
 HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
 _UNFINISHED = r"\.(tmp|temp|part|partial|incomplete)"
-_DRAFT = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
-_APPENDED_DRAFT = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
+_TEMPORARY_NAME = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
+_PARTIAL_DOWNLOAD = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
 """Downloads that can be resumed."""
-_DRAFT_FOLDER = re.compile(
+_TEMPORARY_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
-_PRINTED = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
+_STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Suffixes of a stdout that is not a data file."""
 _LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
-class Kind(Enum):
+class FileKind(Enum):
     PLAIN = auto()
     OWN_LOG = auto()
     """The log that `run` gave the job."""
@@ -56,7 +56,7 @@ def kind_of(
     sqlite: bool,
     hdf5: bool = False,
     locked: Collection[str] | None = None,
-) -> Kind:
+) -> FileKind:
     """The kind of a file, by its leading record.
 
     :param paths: the paths of all the job's files.
@@ -67,31 +67,33 @@ def kind_of(
     """
     path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()
     if not record.writable:
-        return Kind.PLAIN
+        return FileKind.PLAIN
     if not path.startswith("/dev/shm/"):  # what is there counts as the job's memory
         if databases.is_lock_table(record, paths, locks):
-            return Kind.LOCK_TABLE
+            return FileKind.LOCK_TABLE
         if databases.has_companion(path, paths, locks):
-            return Kind.DATABASE
+            return FileKind.DATABASE
         if sqlite:
-            return Kind.DATABASE if path in locks else Kind.IDLE_SQLITE
-        is_store = databases.is_named_so(path, paths, locked) or databases.is_used_so(record, locks)
+            return FileKind.DATABASE if path in locks else FileKind.IDLE_SQLITE
+        is_store = databases.has_database_name(path, paths, locked) or databases.is_used_like_database(
+            record, locks
+        )
         if is_store and not hdf5 and path not in outputs:
-            return Kind.DATABASE
-    printed = path in outputs and _PRINTED.fullmatch(PurePosixPath(name).suffix)
+            return FileKind.DATABASE
+    printed = path in outputs and _STDOUT_SUFFIX.fullmatch(PurePosixPath(name).suffix)
     reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and path not in outputs
     if record.sequential and (printed or (_LOG.search(name) and not reads_back)):
-        return Kind.LOG
-    return draft_kind(record) or Kind.PLAIN
+        return FileKind.LOG
+    return temporary_kind(record) or FileKind.PLAIN
 
 
-def draft_kind(record: FileRecord) -> Kind | None:
+def temporary_kind(record: FileRecord) -> FileKind | None:
     """DRAFT or IN_DRAFT_FOLDER, if a written file is named like one."""
     *folders, name = PurePosixPath(record.path).parts
     if record.mapped:
         return None
     if record.append:
-        return Kind.DRAFT if _APPENDED_DRAFT.search(name) else None
-    if any(map(_DRAFT_FOLDER.search, folders[-2:])):
-        return Kind.IN_DRAFT_FOLDER
-    return Kind.DRAFT if _DRAFT.search(name) else None
+        return FileKind.DRAFT if _PARTIAL_DOWNLOAD.search(name) else None
+    if any(map(_TEMPORARY_FOLDER.search, folders[-2:])):
+        return FileKind.IN_DRAFT_FOLDER
+    return FileKind.DRAFT if _TEMPORARY_NAME.search(name) else None

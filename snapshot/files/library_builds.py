@@ -21,7 +21,7 @@ from blake3 import blake3
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.access.trusted_paths import look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 
 LIBRARIES = (
     "libcwnccl.so",
@@ -32,11 +32,11 @@ LIBRARIES = (
 )
 BUILDS, CURRENT = "builds", "current"
 NAME = "[0-9a-f]{64}"
-MOST_BYTES = 64 << 20
+MAX_BUILD_BYTES = 64 << 20
 """Of one build; five times ours."""
-MOST_BUILDS = 8
+MAX_BUILDS_PER_OWNER = 8
 """That one owner's snapshots may have on a node at a time."""
-_AGENT, _DRAFT = "agent", ".draft"
+_AGENT, _STAGING = "agent", ".draft"
 
 
 class TooManyBuildsError(CwError):
@@ -49,7 +49,7 @@ class TooManyBuildsError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def name_of(files: Mapping[str, bytes]) -> str:
+def build_name(files: Mapping[str, bytes]) -> str:
     """The name of the build that has exactly these files."""
     lines = (f"{name} {blake3(data).hexdigest()}\n" for name, data in sorted(files.items()))
     return blake3("".join(lines).encode()).hexdigest()
@@ -84,7 +84,7 @@ def _real_folder(path: Path) -> Iterator[Path]:
         os.close(fd)
 
 
-class Builds:
+class LibraryBuilds:
     """Those of one standby folder.
 
     :param records: holds the link `folder`, the lock, and a file `BUILD.CLAIMANT` for each claim.
@@ -96,7 +96,7 @@ class Builds:
         self._builds = self._folder / BUILDS
 
     @classmethod
-    def offer(cls, registry: Path, folder: Path, installed: Path) -> None:
+    def publish(cls, registry: Path, folder: Path, installed: Path) -> None:
         """For an agent that starts: make the `installed` libraries the current build, and drop unused ones.
 
         :param registry: a private folder, with the records of all standby folders.
@@ -111,11 +111,14 @@ class Builds:
         cls(records)._install(_read(installed))
 
     @classmethod
-    def seen_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> Builds | None:
+    def mounted_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> LibraryBuilds | None:
         """The standby folder that a container has at `path`, if it is one that an agent offers."""
         for link in registry.glob("*/folder") if registry else ():
             with suppress(OSError):
-                if os.path.samestat(link.stat(), look(path, root)) and (link / BUILDS / CURRENT).exists():
+                if (
+                    os.path.samestat(link.stat(), stat_path(path, root))
+                    and (link / BUILDS / CURRENT).exists()
+                ):
                     return cls(link.parent)
         return None
 
@@ -128,7 +131,7 @@ class Builds:
         """Keep the agent's own build while a process lives. Returns its name."""
         with self._locked() as builds:
             self._claim(build := self.current, pid)
-            self._sweep(builds)
+            self._remove_unused(builds)
         return build
 
     def claim(self, build: str, pid: int, owner: str, files: Mapping[str, bytes] | None = None) -> bool:
@@ -138,15 +141,15 @@ class Builds:
         :raises TooManyBuildsError: its owner has had their share.
         """
         with self._locked() as builds:
-            self._sweep(builds, spared=build)
+            self._remove_unused(builds, spared=build)
             if not (self._records / f"{build}.{_AGENT}").exists():
                 theirs = {c.name.partition(".")[0] for c in self._claims() if c.read_text() == owner}
-                if len(theirs - {build}) >= MOST_BUILDS:
+                if len(theirs - {build}) >= MAX_BUILDS_PER_OWNER:
                     raise TooManyBuildsError(count=len(theirs), owner=owner)
                 self._claim(build, pid, owner)
             else:
                 self._claim(build, pid)
-            if files is not None and name_of(files) == build:
+            if files is not None and build_name(files) == build:
                 self._add(builds, build, files)
             return self._has(build)
 
@@ -165,22 +168,22 @@ class Builds:
         (self._records / f"{build}.{_claimant(pid)}").write_text(charged)
 
     def _has(self, build: str) -> bool:
-        return name_of(_read(self._builds / build)) == build and (self._builds / build).is_dir()
+        return build_name(_read(self._builds / build)) == build and (self._builds / build).is_dir()
 
     def _add(self, builds: Path, build: str, files: Mapping[str, bytes]) -> None:
         if self._has(build):
             return
-        for damaged in (_DRAFT, build):
+        for damaged in (_STAGING, build):
             shutil.rmtree(builds / damaged, ignore_errors=True)
-        with _real_folder(builds / _DRAFT) as draft:
+        with _real_folder(builds / _STAGING) as draft:
             for name, data in files.items():
                 with (draft / name).open("xb") as file:
                     file.write(data)
                     os.fchmod(file.fileno(), 0o755)
-        (builds / _DRAFT).rename(builds / build)
+        (builds / _STAGING).rename(builds / build)
 
     def _install(self, files: Mapping[str, bytes]) -> None:
-        build = name_of(files)
+        build = build_name(files)
         with self._locked() as builds:
             (self._records / f"{build}.{_AGENT}").touch()
             self._add(builds, build, files)
@@ -188,13 +191,13 @@ class Builds:
             # Through the links below, a container can load an agent's build without a claim.
             for old in _unmapped({claim.stem for claim in self._records.glob(f"*.{_AGENT}")} - {build}):
                 (self._records / f"{old}.{_AGENT}").unlink()
-            self._sweep(builds)
+            self._remove_unused(builds)
         for name in files:
             # A file of this name is an earlier release's, whose jobs and snapshots need it where it is.
             if not os.path.lexists(self._folder / name):
                 (self._folder / name).symlink_to(f"{BUILDS}/{CURRENT}/{name}")
 
-    def _sweep(self, builds: Path, spared: str = "") -> None:
+    def _remove_unused(self, builds: Path, spared: str = "") -> None:
         needed = {spared}
         for claim in self._claims():
             build, _, claimant = claim.name.partition(".")

@@ -11,15 +11,15 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 KEY = "locked_files"
-"""In a tree's metadata: the result of :func:`imaged`. Older snapshots lack it."""
+"""In a tree's metadata: the result of :func:`locked_paths`. Older snapshots lack it."""
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock (fcntl(2)): type, whence, start, length, pid."""
 
 
-def imaged(folder: Path, files: Iterable[FileRecord]) -> list[str]:
+def locked_paths(folder: Path, files: Iterable[FileRecord]) -> list[str]:
     """The paths of those `files` on which the job holds a lock of any kind, by criu's images in `folder`."""
     holders: dict[int, set[int]] = {}
     for lock in images.locks(folder):
@@ -30,11 +30,11 @@ def imaged(folder: Path, files: Iterable[FileRecord]) -> list[str]:
     return sorted({record.path for record in files if record.id in locked})
 
 
-def in_use(path: str, root: Root) -> bool:
+def is_locked(path: str, root: Root) -> bool:
     """Whether a process has locked any byte of a regular file, as every user of a lock table does. True if
     that can't be found out."""
     try:
-        with hold(path, root) as file:
+        with open_path(path, root) as file:
             fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))

@@ -15,12 +15,12 @@ from cw_snapshot.snapshot.criu import images
 
 VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The contents of these folders are gone after a reboot, and missing on every other node."""
-KERNEL_S_OWN = ("/proc/", "/sys/")
+KERNEL_FS_PREFIXES = ("/proc/", "/sys/")
 """The kernel generates these files when they are read; criu restores them itself."""
 OLD_COPIES = "old-libraries"
 """The folder of an incarnation that has its copies of updated libraries; see :mod:`..libraries`."""
 OLD_COPY = re.compile(rf"(?P<folder>.*?/{OLD_COPIES})/\d+(?P<origin>/.+)", re.DOTALL)
-_OUR_PARTS = (
+_OWN_BINARIES = (
     "cw-ranks",
     "libcwnccl.so",
     "libcwnccl-named.so",
@@ -70,11 +70,11 @@ class FileRecord:
         return bool(self.flags & images.O_APPEND)
 
     @property
-    def our_launcher(self) -> bool:
+    def is_own_binary(self) -> bool:
         """Whether it is cw-ranks or a library of ours within a job. Every installation has another build
         of them, so snapshots carry them."""
         name = self.path.rpartition("/native/")[2]
-        return name in _OUR_PARTS and not (self.writable or self.uid or self.mode & 0o6000)
+        return name in _OWN_BINARIES and not (self.writable or self.uid or self.mode & 0o6000)
 
     @property
     def sequential(self) -> bool:
@@ -89,12 +89,12 @@ class FileRecord:
         return self.writable and not only_appends
 
     @property
-    def times_tell(self) -> bool:
+    def mtime_is_reliable(self) -> bool:
         """Whether an unchanged mtime means unchanged bytes (:mod:`.written.times`). Older versions made a
         digest, and set `settled` only for mapped files."""
         return self.settled or not self.in_place or bool(self.digest and not self.mapped)
 
-    def is_file(self, now: os.stat_result) -> bool:
+    def is_same_file(self, now: os.stat_result) -> bool:
         """Whether `now` is of the very file of the stop."""
         return stat.S_ISREG(now.st_mode) and (now.st_dev, now.st_ino) == (self.dev, self.ino)
 
@@ -107,7 +107,7 @@ class FileRecord:
         return cls(**data)
 
 
-def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
+def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
     """A record with what `stat` adds to criu's images."""
     return replace(
         record,
@@ -121,7 +121,7 @@ def with_facts(record: FileRecord, now: os.stat_result) -> FileRecord:
     )
 
 
-def records(folder: Path) -> list[FileRecord]:
+def records_in_images(folder: Path) -> list[FileRecord]:
     """The regular files named in the images in `folder`. Deleted files are not among them: criu
     carries those itself (ghost files). Nor are external ones, which a restore hands to criu."""
     deleted = images.remapped(folder)
@@ -133,7 +133,7 @@ def records(folder: Path) -> list[FileRecord]:
         mode = reg.mode if reg.HasField("mode") else 0
         if mode and not stat.S_ISREG(mode):
             continue  # working directories are regular files to criu
-        if absolute(reg.name).startswith(KERNEL_S_OWN):
+        if absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             continue
         build_id = b"".join(struct.pack("<I", word) for word in reg.build_id).hex()
         found.append(
@@ -148,7 +148,7 @@ def directories(folder: Path) -> list[str]:
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
     paths = {absolute(reg.name) for reg in found if stat.S_ISDIR(reg.mode)}
-    return sorted(path for path in paths if not path.startswith(KERNEL_S_OWN))
+    return sorted(path for path in paths if not path.startswith(KERNEL_FS_PREFIXES))
 
 
 def absolute(name: str | bytes) -> str:
@@ -157,7 +157,7 @@ def absolute(name: str | bytes) -> str:
     return path if path.startswith("/") else "/" + path
 
 
-def under(root: Path, path: str) -> Path:
+def path_under(root: Path, path: str) -> Path:
     """A path to a file of the job, for messages. To reach the file, use `trusted_paths`."""
     return root / path.lstrip("/")
 
@@ -167,7 +167,7 @@ def is_volatile(path: str) -> bool:
     return any(path.startswith(f"{top}/") for top in VOLATILE) and not OLD_COPY.fullmatch(path)
 
 
-def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
+def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
     """The records of each file: it has one for each time it was opened."""
     groups: dict[str, list[FileRecord]] = {}
     for record in found:
@@ -175,7 +175,7 @@ def by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
     return groups
 
 
-def lead(group: Sequence[FileRecord]) -> FileRecord:
+def primary_record(group: Sequence[FileRecord]) -> FileRecord:
     """The record that decides for a file that is open several times. Random writers rank first, then
     appenders, then readers. One that writes at the end counts as :attr:`~FileRecord.in_place` if another
     reads or writes in place: it is returned with the access mode O_ACCMODE, which tells it from O_RDWR."""
@@ -186,6 +186,6 @@ def lead(group: Sequence[FileRecord]) -> FileRecord:
     return first
 
 
-def leading(found: Iterable[FileRecord]) -> list[FileRecord]:
-    """The :func:`lead` of each file."""
-    return [lead(group) for group in by_path(found).values()]
+def primary_records(found: Iterable[FileRecord]) -> list[FileRecord]:
+    """The :func:`primary_record` of each file."""
+    return [primary_record(group) for group in group_by_path(found).values()]

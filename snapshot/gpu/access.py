@@ -16,10 +16,10 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.snapshot.gpu.inventory import Gpu, NoInventoryError
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice, NoInventoryError
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import roots
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
 """A folder for each GPU, named by its PCI address."""
@@ -27,7 +27,7 @@ DEVICES = "/dev"
 _MAJOR = 195
 """Documentation/admin-guide/devices.txt."""
 _LIMIT = timedelta(seconds=30)
-_TRY = """
+_ACCESS_SCRIPT = """
 import os, sys
 print(flush=True)
 os.read(0, 1)
@@ -37,7 +37,7 @@ print(*(fd for fd in sys.argv[1:] if os.access(f"/proc/self/fd/{fd}", os.R_OK | 
 and does not call the driver, which may hang."""
 
 
-def minors(gpus: Sequence[Gpu], descriptions: Sequence[str]) -> dict[str, int]:
+def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, int]:
     """The N of each GPU's /dev/nvidiaN, by UUID; empty unless all are known. It often differs from
     nvidia-smi's index.
 
@@ -64,7 +64,7 @@ def _descriptions() -> list[str]:
     return found
 
 
-def may_open(pids: Iterable[int], gpus: Sequence[Gpu]) -> list[Gpu]:
+def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     """Those of `gpus` that any of these processes may open, in the same order. One that has exited has none.
 
     :param gpus: all that the driver shows to us.
@@ -73,8 +73,8 @@ def may_open(pids: Iterable[int], gpus: Sequence[Gpu]) -> list[Gpu]:
     places = {}
     for pid in pids:
         with suppress(FileNotFoundError, ProcessLookupError):
-            places[_place(pid)] = pid
-    if _place(os.getpid()) in places:  # the driver has applied the same rules to us
+            places[_access_key(pid)] = pid
+    if _access_key(os.getpid()) in places:  # the driver has applied the same rules to us
         return list(gpus)
     known, allowed = minors(gpus, _descriptions()), set[str]()
     for pid in places.values():
@@ -83,35 +83,35 @@ def may_open(pids: Iterable[int], gpus: Sequence[Gpu]) -> list[Gpu]:
     return [gpu for gpu in gpus if gpu.uuid in allowed]
 
 
-def _place(pid: int) -> tuple[bytes, object]:
+def _access_key(pid: int) -> tuple[bytes, object]:
     """Equal for processes with the same cgroups and mounts."""
     folder = procfs.PROC / str(pid)
     return (folder / "cgroup").read_bytes(), (folder / "ns/mnt").readlink()
 
 
-def _of_process(pid: int, gpus: Sequence[Gpu], known: Mapping[str, int]) -> set[str]:
+def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -> set[str]:
     """Without the driver's numbers, the files' names are taken for nvidia-smi's indices."""
     root, files = roots.of_process(pid), {}
     with ExitStack() as held:
         for index, gpu in enumerate(gpus):
             minor = known.get(gpu.uuid, index)
             with suppress(OSError):
-                file = held.enter_context(hold(f"{DEVICES}/nvidia{minor}", root))
+                file = held.enter_context(open_path(f"{DEVICES}/nvidia{minor}", root))
                 # A container's user can give any device that name.
                 genuine = not known or file.stat.st_rdev == os.makedev(_MAJOR, minor)
                 if stat.S_ISCHR(file.stat.st_mode) and genuine:
                     files[file.fd] = gpu.uuid
         if files:
-            return {files[fd] for fd in _allowed_beside(pid, list(files))}
-    with suppress(OSError), hold(DEVICES, root) as folder:
+            return {files[fd] for fd in _allowed_by_cgroups(pid, list(files))}
+    with suppress(OSError), open_path(DEVICES, root) as folder:
         if not known and any(folder.path.glob("nvidia*")):  # it has some, and we can't tell which
             return {gpu.uuid for gpu in gpus}
     return set()
 
 
-def _allowed_beside(pid: int, fds: Sequence[int]) -> Sequence[int]:
+def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
     """The device files that the cgroups of a process allow."""
-    words = [sys.executable, "-I", "-S", "-c", _TRY, *map(str, fds)]
+    words = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
     helper = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
     assert helper.stdout is not None
     helper.stdout.readline()  # it has started, so the job is not charged for that memory

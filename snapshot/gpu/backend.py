@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 
 if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
-    from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+    from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 
 class GpuStepFailedError(CwError):
@@ -40,7 +40,7 @@ class GpuLostError(CwError):
     exit_code = ExitCode.HARMED
 
 
-class GpuWaitsError(CwError):
+class GpuProcessStoppedError(CwError):
     """Somebody has stopped processes of the job; their GPU memory comes back when they go on.
 
     Fix: `kill -CONT` them.
@@ -50,7 +50,7 @@ class GpuWaitsError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Needs(Enum):
+class DriverFeature(Enum):
     """What we need a driver to support."""
 
     CHECKPOINTS = "its GPUs"
@@ -83,18 +83,18 @@ class GpuBackend(ABC):
         self.log = log
 
     @classmethod
-    def find(cls, facts: Sequence[ProcessFacts]) -> list[int]:
+    def find(cls, facts: Sequence[ProcessInfo]) -> list[int]:
         """Pids of the processes that have a GPU open."""
         return [one.member.pid for one in facts if any(path.startswith(cls.devices) for path in one.files)]
 
     @classmethod
     @abstractmethod
-    def lacking(cls, needs: Needs) -> tuple[str, str]:
+    def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
         """What this machine's driver lacks, and the fix; empty strings if it lacks nothing."""
 
     @classmethod
     @abstractmethod
-    def inventory(cls) -> list[Gpu]:
+    def inventory(cls) -> list[GpuDevice]:
         """The GPUs of this machine and their memory.
 
         :raises NoInventoryError: the GPUs can't be queried.
@@ -142,11 +142,11 @@ class GpuBackend(ABC):
         """The state of each process after the last step."""
 
     @abstractmethod
-    def for_restore(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[dict[str, int]]:
         """Each living process's `pid` and driver `thread`, as the process itself sees them."""
 
     @abstractmethod
-    def guarded_by(self, pid: int) -> None:
+    def set_guard(self, pid: int) -> None:
         """Call before the SIGSTOP. If we die, that guard leaves these processes stopped, and they are
         restored after it exits."""
 
@@ -175,11 +175,11 @@ class NoGpu(GpuBackend):
         super().__init__(pids, log)
 
     @classmethod
-    def lacking(cls, _: Needs) -> tuple[str, str]:
+    def missing_support(cls, _: DriverFeature) -> tuple[str, str]:
         return "", ""
 
     @classmethod
-    def inventory(cls) -> list[Gpu]:
+    def inventory(cls) -> list[GpuDevice]:
         return []
 
     def unlock(self, limit: timedelta) -> None:
@@ -188,10 +188,10 @@ class NoGpu(GpuBackend):
     def state(self) -> Mapping[int, str]:
         return {}
 
-    def for_restore(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[dict[str, int]]:
         return []
 
-    def guarded_by(self, pid: int) -> None:
+    def set_guard(self, pid: int) -> None:
         pass
 
     def leave(self) -> None:
@@ -213,7 +213,7 @@ class AmdBackend(NoGpu):
     devices = ("/dev/kfd",)
 
     @classmethod
-    def lacking(cls, _: Needs) -> tuple[str, str]:
+    def missing_support(cls, _: DriverFeature) -> tuple[str, str]:
         return (
             "AMD's driver has no call that brings another process's GPU memory to the host: it hands it "
             "only to criu's amdgpu plugin, in the middle of a dump, and we load no plugin but ours",
@@ -221,4 +221,4 @@ class AmdBackend(NoGpu):
         )
 
     def _step(self, name: str, limit: timedelta) -> None:
-        raise GpuStepFailedError(step=name, evidence=[self.lacking(Needs.CHECKPOINTS)[0]])
+        raise GpuStepFailedError(step=name, evidence=[self.missing_support(DriverFeature.CHECKPOINTS)[0]])

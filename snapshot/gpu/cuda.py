@@ -18,21 +18,21 @@ from typing import Any
 
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import (
+    DriverFeature,
     GpuBackend,
     GpuLostError,
+    GpuProcessStoppedError,
     GpuStepFailedError,
-    GpuWaitsError,
-    Needs,
 )
-from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
 
-_SINCE = {Needs.CHECKPOINTS: (12080, 570), Needs.OTHER_GPUS: (13000, 580)}
+_SINCE = {DriverFeature.CHECKPOINTS: (12080, 570), DriverFeature.OTHER_GPUS: (13000, 580)}
 """The first CUDA version with each feature, and the matching driver release."""
-_LOOK = timedelta(seconds=60)
+_QUERY_LIMIT = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
-_WAY_BACK = ("close", "restore", "back")
+_RESUME_STEPS = ("close", "restore", "back")
 
 
 def describe(process: Mapping[str, Any]) -> str:
@@ -51,7 +51,7 @@ def describe(process: Mapping[str, Any]) -> str:
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
     """The processes that the driver reports as not using CUDA. The driver may take seconds to start."""
-    limit = round(_LOOK.total_seconds() * 1000)
+    limit = round(_QUERY_LIMIT.total_seconds() * 1000)
     done = subprocess.run(
         [program("cw-gpu"), "thread", "--limit", str(limit), *map(str, pids)],
         capture_output=True,
@@ -91,12 +91,15 @@ class CudaBackend(GpuBackend):
         self._start(list(map(str, pids)))
 
     @classmethod
-    def lacking(cls, needs: Needs) -> tuple[str, str]:
+    def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
         since, release = _SINCE[needs]
         fix = f"install driver {release} or newer"
         try:
             done = subprocess.run(
-                [program("cw-gpu"), "driver"], capture_output=True, timeout=_LOOK.total_seconds(), check=False
+                [program("cw-gpu"), "driver"],
+                capture_output=True,
+                timeout=_QUERY_LIMIT.total_seconds(),
+                check=False,
             )
             version = json.loads(done.stdout)["cuda"]
         except (subprocess.TimeoutExpired, ValueError):
@@ -109,7 +112,7 @@ class CudaBackend(GpuBackend):
         return told, fix
 
     @classmethod
-    def inventory(cls) -> list[Gpu]:
+    def inventory(cls) -> list[GpuDevice]:
         return gpu_inventory.read()
 
     def _start(self, names: Sequence[str]) -> None:
@@ -119,11 +122,11 @@ class CudaBackend(GpuBackend):
             stdout=subprocess.PIPE,
             start_new_session=True,
         )
-        self._answer()
+        self._read_answer()
         for line in self._will:
-            self._tell(line)
+            self._send(line)
 
-    def _answer(self) -> dict[str, Any]:
+    def _read_answer(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line.endswith(b"\n"):
@@ -131,26 +134,26 @@ class CudaBackend(GpuBackend):
         answer: dict[str, Any] = json.loads(line)
         return answer
 
-    def _tell(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):  # the answer reports it
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
-    def _failure(self, name: str, limit: timedelta) -> list[str]:
+    def _try_step(self, name: str, limit: timedelta) -> list[str]:
         """Do a step. Returns the evidence when it failed, else nothing."""
-        self._only_looked = name == "prepare" or (self._only_looked and name in _WAY_BACK)
-        answer = self._ask(name, limit)
-        if answer["why"] == _DIED and name in _WAY_BACK:
+        self._only_looked = name == "prepare" or (self._only_looked and name in _RESUME_STEPS)
+        answer = self._request(name, limit)
+        if answer["why"] == _DIED and name in _RESUME_STEPS:
             if self._only_looked:  # what is held is not ours
                 return []
             self._replace(limit)
-            answer = self._ask(name, limit)
+            answer = self._request(name, limit)
             if answer["ok"] and self._gone:  # which the new one can't know
                 return list(map(describe, self._gone))
         processes = answer.get("processes", [])
         self._processes = processes or self._processes
-        if name in _WAY_BACK and not answer["ok"]:
+        if name in _RESUME_STEPS and not answer["ok"]:
             self._gone = [process for process in processes if process["state"] == "ended"]
         for call in {call for process in processes for call in process["seconds"]}:
             slowest = max(process["seconds"].get(call, 0.0) for process in processes)
@@ -159,11 +162,11 @@ class CudaBackend(GpuBackend):
             return []
         return [text for text in [answer["why"], *map(describe, processes)] if text]
 
-    def _ask(self, name: str, limit: timedelta) -> dict[str, Any]:
-        self._tell(f"{name} {round(limit.total_seconds() * 1000)}")
-        answer = self._answer()
+    def _request(self, name: str, limit: timedelta) -> dict[str, Any]:
+        self._send(f"{name} {round(limit.total_seconds() * 1000)}")
+        answer = self._read_answer()
         while answer.get("step", name) not in (name, "waits"):  # from a step that a signal interrupted
-            answer = self._answer()
+            answer = self._read_answer()
         self._waits = answer.get("step") == "waits"
         return answer
 
@@ -171,30 +174,30 @@ class CudaBackend(GpuBackend):
         """Replace a cw-gpu that was killed. Any process whose threads it held has stopped."""
         self.end(done=False)
         self._start([f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids)))
-        self._ask("close", limit)
+        self._request("close", limit)
 
     def _step(self, name: str, limit: timedelta) -> None:
-        if evidence := self._failure(name, limit):
+        if evidence := self._try_step(name, limit):
             raise GpuStepFailedError(step=name, evidence=evidence)
 
     def unlock(self, limit: timedelta) -> None:
-        if evidence := self._failure("back", limit):
-            raise (GpuWaitsError if self._waits else GpuLostError)(evidence=evidence)
+        if evidence := self._try_step("back", limit):
+            raise (GpuProcessStoppedError if self._waits else GpuLostError)(evidence=evidence)
 
     def state(self) -> Mapping[int, str]:
         return {process["pid"]: process["state"] for process in self._processes}
 
-    def for_restore(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[dict[str, int]]:
         return [
             {"pid": procfs.ns_pid(p["pid"]), "thread": procfs.ns_pid(p["thread"])} for p in self._processes
         ]
 
-    def guarded_by(self, pid: int) -> None:
+    def set_guard(self, pid: int) -> None:
         self._will.append(f"guard {pid}")
-        self._tell(self._will[-1])
+        self._send(self._will[-1])
 
     def leave(self) -> None:
-        self._tell("guard 0")
+        self._send("guard 0")
         self._close()
 
     def _close(self) -> None:
@@ -204,7 +207,7 @@ class CudaBackend(GpuBackend):
 
     def end(self, *, done: bool = True) -> None:
         if done:
-            self._tell("done")
+            self._send("done")
         elif self._waits and self._half_made:  # else it waits for somebody to resume them
             for process in self._processes:
                 with suppress(ProcessLookupError):

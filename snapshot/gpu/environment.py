@@ -82,7 +82,7 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
     return job
 
 
-def breaks_a_restore(environment: Mapping[str, str]) -> list[str]:
+def settings_that_break_restore(environment: Mapping[str, str]) -> list[str]:
     """The settings that would break communicators created after a restore."""
     wrong = [
         f"{name} is {environment.get(name) or 'unset'}"

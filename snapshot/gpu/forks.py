@@ -14,29 +14,29 @@ from datetime import timedelta
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 
-KEEPS = "CWSNAP_FORK_KEEPS_GPU"
+KEEP_GPU_VARIABLE = "CWSNAP_FORK_KEEPS_GPU"
 """The job's setting with which children keep all that they inherit."""
 
-_GIVEN_UP = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.")
-_NEW = timedelta(seconds=5)
+_RELEASED_PATHS = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.")
+_RELEASE_LIMIT = timedelta(seconds=5)
 """A child needs milliseconds, and some tenths of a second if the driver's memory is not cached."""
 _POLL = timedelta(milliseconds=10)
-_OTHER_WAY = "`multiprocessing_context='forkserver'` for data loaders"
+_FORKSERVER_ADVICE = "`multiprocessing_context='forkserver'` for data loaders"
 
 
-def settled(tree: trees.Tree) -> list[ProcessFacts]:
+def wait_for_forked_children(tree: trees.Tree) -> list[ProcessInfo]:
     """The facts of the tree's processes as they are now, once none is amid giving up what it has inherited.
 
     Data loaders fork new workers in each epoch, so a take may meet one at any step.
     """
     with suppress(trees.TreeGoneError):
         tree = trees.find(tree.root.pid)
-    done: list[ProcessFacts] = []
+    done: list[ProcessInfo] = []
     while True:
         facts = gather(tree)
-        new = {one.member: None for one in facts if _is_giving_up(one)}
+        new = {one.member: None for one in facts if _is_releasing_gpu(one)}
         done += [one for one in facts if one.member not in new]
         if not new:
             return done
@@ -44,40 +44,41 @@ def settled(tree: trees.Tree) -> list[ProcessFacts]:
         time.sleep(_POLL.total_seconds())
 
 
-def _is_giving_up(one: ProcessFacts) -> bool:
+def _is_releasing_gpu(one: ProcessInfo) -> bool:
     # A CUDA process has the driver's thread.
-    if one.status["Threads"] != "1" or not any(path.startswith(_GIVEN_UP) for path in one.files):
+    if one.status["Threads"] != "1" or not any(path.startswith(_RELEASED_PATHS) for path in one.files):
         return False
     with suppress(procfs.ProcessGoneError):
         born = procfs.read_stat(one.member.pid).starttime / os.sysconf("SC_CLK_TCK")
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - born
-        return age < _NEW.total_seconds() and _has_library(one) and not _keeps(one)
+        return age < _RELEASE_LIMIT.total_seconds() and _has_library(one) and not _keeps_gpu(one)
     return True  # the next look leaves it out
 
 
-def _has_library(one: ProcessFacts) -> bool:
+def _has_library(one: ProcessInfo) -> bool:
     return any("/libcwnccl" in mapping.name for mapping in one.mappings)
 
 
-def _keeps(one: ProcessFacts) -> bool:
+def _keeps_gpu(one: ProcessInfo) -> bool:
     with suppress(OSError):
         for word in (procfs.PROC / str(one.member.pid) / "environ").read_bytes().split(b"\0"):
             name, _, value = word.partition(b"=")
-            if name == KEEPS.encode():
+            if name == KEEP_GPU_VARIABLE.encode():
                 return value not in (b"", b"0")
     return False
 
 
-def fix_for(child: ProcessFacts) -> str:
+def fix_for(child: ProcessInfo) -> str:
     """What to do about a child of a CUDA process that has a GPU's device files open."""
     if not _has_library(child):
         return (
             "start the job with `run --gpu`, `resume-or-run --gpu` or `cw-standby --gpu`, whose library "
-            f"closes them in forked children, or use {_OTHER_WAY}"
+            f"closes them in forked children, or use {_FORKSERVER_ADVICE}"
         )
-    if _keeps(child):
-        return f"start the job without {KEEPS}, or use {_OTHER_WAY}"
+    if _keeps_gpu(child):
+        return f"start the job without {KEEP_GPU_VARIABLE}, or use {_FORKSERVER_ADVICE}"
     return (
-        f"use {_OTHER_WAY}; end a child that only monitors the GPUs; restart a job that an older cw-snapshot "
+        f"use {_FORKSERVER_ADVICE}; end a child that only monitors the GPUs; "
+        "restart a job that an older cw-snapshot "
         "has started. docs/guides/gpu.md says what else a forked child keeps"
     )

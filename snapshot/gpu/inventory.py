@@ -59,7 +59,7 @@ class NoInventoryError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Gpu:
+class GpuDevice:
     """One GPU; memory in bytes."""
 
     uuid: str
@@ -70,9 +70,13 @@ class Gpu:
     mig: bool = False
     """The GPU is partitioned, so the driver can't checkpoint processes on it."""
     pids: frozenset[int] | None = None
-    """After :func:`charged`: the job's processes that have memory on it. None if the driver does not tell."""
+    """After :func:`attribute_to_job`: the job's processes that have memory on it. None if the driver does not
+    tell.
+    """
     shared: bool = False
-    """After :func:`charged`: other processes have memory on it, and `used` is only the job's part."""
+    """After :func:`attribute_to_job`: other processes have memory on it, and `used` is only the job's
+    part.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +89,7 @@ class GpuContext:
     """Bytes, if the driver tells."""
 
 
-def parse(text: str) -> list[Gpu]:
+def parse(text: str) -> list[GpuDevice]:
     """The lines of `nvidia-smi --query-gpu`, sizes in MiB.
 
     :raises ValueError: the lines have another format.
@@ -94,7 +98,7 @@ def parse(text: str) -> list[Gpu]:
     for line in text.splitlines():
         uuid, name, total, used, free, mig = (word.strip() for word in line.split(","))
         sizes = [int(size) << 20 for size in (total, used, free)]
-        found.append(Gpu(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
+        found.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
     return found
 
 
@@ -110,7 +114,7 @@ def parse_contexts(text: str) -> list[GpuContext]:
     return found
 
 
-def _ask(query: str, script: str) -> str:
+def _query(query: str, script: str) -> str:
     smi = ["nvidia-smi", query, "--format=csv,noheader,nounits"]
     command = smi if shutil.which("nvidia-smi") else [sys.executable, "-I", "-c", script]
     try:
@@ -129,13 +133,13 @@ def _ask(query: str, script: str) -> str:
     return done.stdout
 
 
-def read() -> list[Gpu]:
+def read() -> list[GpuDevice]:
     """All that we may open, in the order of their PCI addresses.
 
     :raises NoInventoryError: the GPUs can't be queried.
     """
     try:
-        return parse(_ask(f"--query-gpu={_FIELDS}", _NVML))
+        return parse(_query(f"--query-gpu={_FIELDS}", _NVML))
     except ValueError as error:
         raise NoInventoryError(why=str(error)) from error
 
@@ -143,12 +147,14 @@ def read() -> list[Gpu]:
 def contexts() -> list[GpuContext]:
     """Who has memory on the GPUs; empty if the driver does not tell."""
     try:
-        return parse_contexts(_ask("--query-compute-apps=gpu_uuid,pid,used_memory", _NVML_PROCESSES))
+        return parse_contexts(_query("--query-compute-apps=gpu_uuid,pid,used_memory", _NVML_PROCESSES))
     except (NoInventoryError, ValueError):
         return []
 
 
-def charged(gpus: Sequence[Gpu], running: Sequence[GpuContext], pids: Collection[int]) -> list[Gpu]:
+def attribute_to_job(
+    gpus: Sequence[GpuDevice], running: Sequence[GpuContext], pids: Collection[int]
+) -> list[GpuDevice]:
     """A job's GPUs, without the memory of other processes. If the driver does not name the job's processes
     (as in another pid namespace) or their sizes, all memory counts: too much is safer than too little."""
     own = [one for one in running if one.pid in pids]
@@ -163,7 +169,7 @@ def charged(gpus: Sequence[Gpu], running: Sequence[GpuContext], pids: Collection
     return found
 
 
-def released(before: Sequence[Gpu], after: Sequence[Gpu]) -> dict[str, int]:
+def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[str, int]:
     """Bytes that a job freed between the two readings, by UUID. A restore will need them. On a shared GPU the
     difference would include what others did meanwhile."""
     now = {gpu.uuid: gpu.used for gpu in after}
@@ -177,7 +183,7 @@ def fits(needed: int, free: int) -> bool:
     return needed <= free + _ROUNDED
 
 
-def lacking(wanted: Mapping[str, int], gpus: Sequence[Gpu]) -> list[str]:
+def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str]:
     """GPUs with less free memory than needed. A restore that runs out of memory is final: the driver never
     retries (NVIDIA/cuda-checkpoint#44)."""
     free = {gpu.uuid: gpu.free for gpu in gpus}
@@ -199,7 +205,7 @@ class GpuMemoryGoneError(CwError):
     exit_code = ExitCode.HARMED
 
 
-def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], list[Gpu]]) -> None:
+def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], list[GpuDevice]]) -> None:
     """Wait until enough memory is free.
 
     :param read: returns the current readings.
@@ -207,7 +213,7 @@ def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], lis
     :raises GpuMemoryGoneError: it did not become free within `limit`.
     """
     deadline = time.monotonic() + limit.total_seconds()
-    while any(wanted.values()) and (evidence := lacking(wanted, read())):
+    while any(wanted.values()) and (evidence := shortfalls(wanted, read())):
         if time.monotonic() > deadline:
             raise GpuMemoryGoneError(evidence=evidence)
         time.sleep(_POLL_SECONDS)

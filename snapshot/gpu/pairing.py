@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from cw_snapshot.snapshot.gpu.inventory import Gpu, fits
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
 
 _BUSY = 1 << 30
 """Bytes in use; an idle GPU shows a few hundred MiB with some drivers."""
@@ -26,7 +26,7 @@ class SavedGpu:
     """What the job had on it."""
 
 
-def pairs(before: Sequence[SavedGpu], now: Sequence[Gpu]) -> dict[str, str] | None:
+def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str, str] | None:
     """The new UUID for each old one. Empty if all stay, None if there are too few of a model.
 
     A GPU that is still there stays. The others pair up in order, which keeps a rank beside its NIC and NUMA
@@ -45,7 +45,7 @@ def pairs(before: Sequence[SavedGpu], now: Sequence[Gpu]) -> dict[str, str] | No
     return {old.uuid: found[old.uuid] for old in before} if len(found) > len(stay) else {}
 
 
-def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[Gpu]) -> Mapping[str, str]:
+def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
     """The largest chooses first: whatever has room for it has room for the rest, so it can't choose badly."""
     meant_for = dict(zip(offered, leaving, strict=False))
     left, found = list(offered), {}
@@ -64,7 +64,7 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[Gpu]) -> Mapping[st
     return found
 
 
-def of_whole_node(node: Sequence[SavedGpu], now: Sequence[Gpu]) -> Sequence[SavedGpu]:
+def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
     """The job's GPUs, for an older snapshot that names only the node's. All, if they can't be told.
 
     Its bytes are what anybody freed during the take, so they may miss an idle GPU or include a neighbour's.

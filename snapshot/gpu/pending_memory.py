@@ -20,7 +20,7 @@ def _name(pid: int) -> str:
     return f"{pid}.{procfs.read_stat(pid).starttime}"
 
 
-def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
+def record(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
     """Record what these processes need in total, in bytes per GPU."""
     FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
     FOLDER.mkdir(mode=0o700, exist_ok=True)
@@ -34,7 +34,7 @@ def keep(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
             (FOLDER / _name(pid)).write_text(json.dumps(dict(wanted)))
 
 
-def wanted_by(pids: Iterable[int]) -> dict[str, int]:
+def needed_by(pids: Iterable[int]) -> dict[str, int]:
     """Return the recorded need of these processes, which all belong to one tree."""
     found: dict[str, int] = {}
     for pid in pids:

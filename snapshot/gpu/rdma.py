@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
 
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
 _FILE = re.compile(r"uverbs[0-9]{1,5}")
@@ -22,7 +22,7 @@ _NAME = re.compile(rb"[!-~]{1,63}")
 
 def _name(file: str, root: Root) -> str:
     """Empty if unknown. Documentation/ABI/stable/sysfs-class-infiniband in Linux."""
-    with suppress(OSError), hold(resolve(f"{CLASS}/{file}/ibdev", root), root) as held:
+    with suppress(OSError), open_path(resolve(f"{CLASS}/{file}/ibdev", root), root) as held:
         if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there
             with held.path.open("rb") as told:
                 if name := _NAME.fullmatch(told.read(65).strip()):
@@ -36,10 +36,10 @@ def in_use(paths: Iterable[str], root: Root) -> list[str]:
     return sorted({_name(file, root) for file in files if _FILE.fullmatch(file)} - {""})
 
 
-def offered(root: Root) -> list[str] | None:
+def available(root: Root) -> list[str] | None:
     """The names of the devices whose files a job would have there; None if some can't be found out."""
     try:
-        with hold(FILES, root) as folder:
+        with open_path(FILES, root) as folder:
             files = [file.name for file in folder.path.iterdir() if _FILE.fullmatch(file.name)]
     except FileNotFoundError:
         return []

@@ -20,8 +20,8 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import of_process
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.memory import family_images
 
 _OF_SSSD = tuple(f"/var/lib/sss/mc/{name}" for name in ("passwd", "group", "initgroups", "sid"))
@@ -34,7 +34,7 @@ look-up ask for a new mapping (nscd/nscd_helper.c, __nscd_get_map_ref). One that
 since gc_cycle has changed, and divides by `module` until then. For SSSD zeros are enough: they are no valid
 header or record (src/sss_client/nss_mc_common.c)."""
 
-_NOTES = "daemon-caches"
+_RECORD_FILE = "daemon-caches"
 _MEMFD = 18
 """criu/images/fdinfo.proto, fd_types."""
 _MEMFD_MAGIC, _PAGEMAP_MAGIC = 0x48453499, 0x56084025
@@ -47,7 +47,7 @@ def is_cache(path: str) -> bool:
     return path in _OF_SSSD or _OF_NSCD.fullmatch(path) is not None
 
 
-def prepare(folder: Path, members: Sequence[Member]) -> None:
+def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
     """Before the pause: find the caches that a tree only reads.
 
     :param folder: where criu's images will be.
@@ -68,20 +68,20 @@ def prepare(folder: Path, members: Sequence[Member]) -> None:
                     if link.lstat().st_mode & stat.S_IWUSR:  # the daemon itself is part of the job
                         written.add(path)
     for path in _OF_SSSD:  # a process may map one until the stop
-        with suppress(OSError, procfs.ProcessGoneError), hold(path, of_process(members[0].pid)) as file:
+        with suppress(OSError, procfs.ProcessGoneError), open_path(path, of_process(members[0].pid)) as file:
             add(path, file.path)
     found = {key: one for key, one in found.items() if one[0] not in written}
     if found:
-        (folder / _NOTES).write_text(json.dumps(found))
+        (folder / _RECORD_FILE).write_text(json.dumps(found))
 
 
-def _noted(folder: Path) -> dict[str, Any]:
-    return dict(json.loads((folder / _NOTES).read_text())) if (folder / _NOTES).exists() else {}
+def _recorded_caches(folder: Path) -> dict[str, Any]:
+    return dict(json.loads((folder / _RECORD_FILE).read_text())) if (folder / _RECORD_FILE).exists() else {}
 
 
 def external(folder: Path) -> list[str]:
     """What :func:`prepare` has found, for criu's option of this name."""
-    return list(_noted(folder))
+    return list(_recorded_caches(folder))
 
 
 def _links(pid: int) -> Iterator[tuple[str, Path]]:
@@ -101,9 +101,9 @@ def _identify(link: Path) -> tuple[str, os.stat_result]:
         os.close(fd)
 
 
-def mend(folder: Path) -> None:
+def replace_with_stale(folder: Path) -> None:
     """After the dump: put stale caches in the place of those that :func:`prepare` found."""
-    if not (caches := _noted(folder)):
+    if not (caches := _recorded_caches(folder)):
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     inodes: dict[str, int] = {}

@@ -17,18 +17,18 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.image_edits import daemon_caches
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.unix import peer_images as unix_images
 
-_AT_LEISURE: tuple[Callable[[Path], list[Finding]], ...] = (
-    timer_images.mend,
-    lost_state.of_dump,
-    unix_images.mend,
+_AFTER_PAUSE: tuple[Callable[[Path], list[Finding]], ...] = (
+    timer_images.patch_images,
+    lost_state.findings_after_dump,
+    unix_images.patch_images,
 )
-_OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.mend,)
+_OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.patch_images,)
 
 
-def prepare(folder: Path, members: Sequence[Member]) -> None:
+def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
     """Before the pause: look up what criu or a repair will need during it."""
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
@@ -36,7 +36,7 @@ def prepare(folder: Path, members: Sequence[Member]) -> None:
     daemon_caches.prepare(folder, members)
 
 
-def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[Finding]:
+def while_stopped(folder: Path, root: Root, members: Sequence[TreeProcess]) -> list[Finding]:
     """Within the pause: only what can't be known any more once the job runs.
 
     :param folder: criu's images.
@@ -44,13 +44,13 @@ def while_stopped(folder: Path, root: Root, members: Sequence[Member]) -> list[F
     :returns: what the user should know about.
     """
     posix_locks.add_inherited(folder, members)
-    return linked_files.mend(folder, root, members)
+    return linked_files.patch_images(folder, root, members)
 
 
-def at_leisure(folder: Path) -> list[Finding]:
+def after_pause(folder: Path) -> list[Finding]:
     """When the job runs again, before the images are stored."""
-    daemon_caches.mend(folder)
-    return [finding for mend in _AT_LEISURE for finding in mend(folder)]
+    daemon_caches.replace_with_stale(folder)
+    return [finding for mend in _AFTER_PAUSE for finding in mend(folder)]
 
 
 def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
@@ -61,7 +61,7 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
     """
     before_export(folder)
     orphans.prepare_restore(folder)
-    return [*watches.replace_gone(folder, root), *terminals.renumber(folder, root)]
+    return [*watches.substitute_missing(folder, root), *terminals.renumber(folder, root)]
 
 
 def before_export(folder: Path) -> None:

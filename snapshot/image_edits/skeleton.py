@@ -11,11 +11,11 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import ImageDamagedError, ImagedTask
+from cw_snapshot.snapshot.criu.images import DumpedTask, ImageDamagedError
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.pages import Kept, Layout
+from cw_snapshot.snapshot.memory.pages import PreservedRange, ProcessLayout
 from cw_snapshot.snapshot.take_errors import TreeChangedError
 
 _PID_ROOM = 1000
@@ -49,7 +49,7 @@ class StrayTasksError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def refuse_strays(imaged: Collection[int], restored: Collection[int]) -> None:
+def check_no_stray_tasks(imaged: Collection[int], restored: Collection[int]) -> None:
     """:raises StrayTasksError: a pid of the images is not in the restored tree."""
     if strays := sorted(set(imaged) - set(restored)):
         raise StrayTasksError(evidence=[f"pid {pid}" for pid in strays])
@@ -77,10 +77,13 @@ def remove_images(folder: Path) -> None:
             Path(entry).unlink()
 
 
-def layouts(folder: Path) -> dict[int, Layout]:
+def layouts(folder: Path) -> dict[int, ProcessLayout]:
     """For each process that has memory, its mappings and the bytes that are left to the kernel."""
     return {
-        task.ns_pid: (images.vmas(folder, task.ns_pid), [Kept(*area) for area in rseq_areas(folder, task)])
+        task.ns_pid: (
+            images.vmas(folder, task.ns_pid),
+            [PreservedRange(*area) for area in rseq_areas(folder, task)],
+        )
         for task in images.tasks(folder)
         if images.has_memory(folder, task.ns_pid)
     }
@@ -134,7 +137,7 @@ def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
     return pipes
 
 
-def forget_death_signal(folder: Path) -> None:
+def clear_death_signal(folder: Path) -> None:
     """Drop PR_SET_PDEATHSIG of the root: the launcher that it was tied to is not restored, and cw-init's exit
     kills the whole tree anyway."""
     root = images.tasks(folder)[0]
@@ -145,7 +148,7 @@ def forget_death_signal(folder: Path) -> None:
         images.store(path, [core])
 
 
-def enter_anew(folder: Path, tids: Collection[int]) -> None:
+def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
     """Rewind the threads' images, as the plugin rewound the threads, to the system call that the take
     interrupted (criu_cow_c/base/rewind.h; x86_64 only, where two bytes are `syscall`)."""
     for tid in tids:
@@ -163,14 +166,14 @@ _TASK_ALIVE, _TASK_STOPPED = 1, 3
 """criu/include/proc_parse.h and images/core.proto, task_state."""
 
 
-def come_back_stopped(folder: Path) -> None:
+def mark_stopped(folder: Path) -> None:
     """Make every task restore stopped, so that all start together. A stray SIGCONT may have resumed them
     between our stop and criu's freeze; they were still captured at one instant."""
     for task in images.tasks(folder):
         _change_state(folder, task.ns_pid, _TASK_ALIVE, _TASK_STOPPED)
 
 
-def come_back_running(folder: Path, stopped: Collection[int]) -> None:
+def mark_running(folder: Path, stopped: Collection[int]) -> None:
     """Make every task restore running, for restores that send no SIGCONT.
 
     :param stopped: pids of those that were stopped before the take and stay stopped.
@@ -188,7 +191,7 @@ def _change_state(folder: Path, pid: int, before: int, after: int) -> None:
         images.store(path, [core])
 
 
-def list_pages_of_all(folder: Path) -> None:
+def add_missing_pagemap_entries(folder: Path) -> None:
     """Add an empty entry for each process that criu wrote no pages for. On restore, criu reads the first
     entry without checking that it exists (criu/mem.c, premap_priv_vmas). Such a process has unmapped the
     kernel's [vdso]."""
@@ -199,7 +202,7 @@ def list_pages_of_all(folder: Path) -> None:
             images.store(path, [*head, family_images.pagemap_entry(0, 0, family_images.PE_PRESENT)])
 
 
-def rseq_areas(folder: Path, task: ImagedTask) -> list[tuple[int, int]]:
+def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
     """(address, bytes) of every thread's registered rseq area."""
     found = []
     for tid in task.threads:

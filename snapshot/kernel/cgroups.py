@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.kernel.namespaces import visiting
+from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 
 _UNLIMITED = 1 << 62
 """Version 1 writes LONG_MAX rounded down to pages for "no limit"."""
@@ -95,7 +95,7 @@ def _mounted() -> list[Hierarchy]:
 
 
 @contextmanager
-def as_on_node() -> Iterator[list[Hierarchy]]:
+def node_cgroup_view() -> Iterator[list[Hierarchy]]:
     """Let the calling thread see groups as the node does, if it may. Yields the mounted hierarchies.
 
     With version 2, runtimes give an agent's container a cgroup namespace. There the node's mount and other
@@ -106,7 +106,7 @@ def as_on_node() -> Iterator[list[Hierarchy]]:
     with ExitStack() as visit:
         if any(".." in hierarchy.root.split("/") for hierarchy in mounted):
             with suppress(PermissionError, FileNotFoundError):
-                visit.enter_context(visiting("cgroup", procfs.PROC / "1/ns/cgroup"))
+                visit.enter_context(in_namespace("cgroup", procfs.PROC / "1/ns/cgroup"))
                 mounted = _mounted()
         yield mounted
 
@@ -141,7 +141,7 @@ def folders(pids: Iterable[int], controller: str) -> list[Path]:
     """The groups of some processes and their ancestors, each one once, the innermost first. Processes that
     have exited are left out."""
     found: set[Path] = set()
-    with as_on_node() as mounted:
+    with node_cgroup_view() as mounted:
         for pid in pids:
             with suppress(OSError):
                 membership = (procfs.PROC / str(pid) / "cgroup").read_text()
@@ -243,7 +243,7 @@ def join(member: int, pids: Iterable[int]) -> None:
 
     :raises OSError: a group is out of our sight or read-only, or a process has exited.
     """
-    with as_on_node() as mounted:
+    with node_cgroup_view() as mounted:
         wanted = _membership(member)
         for pid in pids:
             for line in wanted - _membership(pid):

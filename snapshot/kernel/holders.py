@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.kernel import procfs
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class DescriptorHolder:
     """One descriptor of one process."""
 
     pid: int
@@ -23,16 +23,16 @@ class Holder:
         return f"pid {self.pid} ({self.comm}) fd {self.fd}"
 
 
-def find(wanted: Callable[[str], bool]) -> Iterator[Holder]:
+def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
     """The descriptors with a wanted link text. No file system is asked: one of them may hang."""
     for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
         with suppress(procfs.ProcessGoneError, PermissionError):
             for one in procfs.descriptors(pid):
                 if wanted(one.target):
-                    yield Holder(pid, procfs.read_stat(pid).comm, one.fd, one.target)
+                    yield DescriptorHolder(pid, procfs.read_stat(pid).comm, one.fd, one.target)
 
 
-def of_file(path: str, file: os.stat_result) -> Iterator[Holder]:
+def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
     """Those of a file. In another mount namespace only the last part of its path is the same."""
     end = path[path.rindex("/") :]
     for holder in find(lambda target: target.endswith(end)):
@@ -41,6 +41,6 @@ def of_file(path: str, file: os.stat_result) -> Iterator[Holder]:
                 yield holder
 
 
-def told(holders: Iterable[Holder], unknown: str = "an unknown process") -> str:
+def describe_first(holders: Iterable[DescriptorHolder], unknown: str = "an unknown process") -> str:
     """The first of them, for a finding's evidence."""
     return f"by {next(iter(holders), unknown)}"

@@ -28,7 +28,7 @@ class InjectedCallFailedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class InjectedCall:
     """One call in one thread."""
 
     tid: int
@@ -37,7 +37,7 @@ class Call:
     """Exactly one is bytes, at most 128: the call gets their address."""
 
 
-def run(calls: Sequence[Call], limit: timedelta) -> str:
+def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
     """Run calls in threads of one pid namespace. That destroys their SVE registers.
 
     :returns: why the first call that failed did; empty if none did.
@@ -45,7 +45,7 @@ def run(calls: Sequence[Call], limit: timedelta) -> str:
     """
     if not calls:
         return ""
-    code = {tid: _code_of(tid) for tid in {call.tid for call in calls}}
+    code = {tid: _code_address(tid) for tid in {call.tid for call in calls}}
     try:
         done = subprocess.run(
             [program("cw-call"), str(procfs.namespace(calls[0].tid, "pid"))],
@@ -61,14 +61,14 @@ def run(calls: Sequence[Call], limit: timedelta) -> str:
     return done.stdout.partition("\n")[0]
 
 
-def _code_of(tid: int) -> int:
+def _code_address(tid: int) -> int:
     """Where a process has private code. The program's comes early, so we don't read all its mappings."""
     with (procfs.PROC / f"{tid}/maps").open("rb") as maps:
         rows = map(bytes.split, maps)
         return next((int(r[0].split(b"-")[0], 16) for r in rows if r[1] == b"r-xp" and r[4] != b"0"), 0)
 
 
-def _line(call: Call, code: int) -> str:
+def _line(call: InjectedCall, code: int) -> str:
     ((pointer, data),) = ((at, one) for at, one in enumerate(call.arguments) if isinstance(one, bytes))
     numbers = [0 if isinstance(one, bytes) else one for one in call.arguments]
     numbers += [0] * (_ARGUMENTS - len(numbers))

@@ -14,7 +14,7 @@ _FLAGS = {"net": 0x40000000, "ipc": 0x08000000, "cgroup": 0x02000000}
 
 
 @contextmanager
-def visiting(kind: Literal["net", "ipc", "cgroup"], path: Path) -> Iterator[None]:
+def in_namespace(kind: Literal["net", "ipc", "cgroup"], path: Path) -> Iterator[None]:
     """Put the calling thread, and the programs that it starts, into the namespace at `path`.
 
     :raises OSError: it is gone, or we lack CAP_SYS_ADMIN.

@@ -6,18 +6,18 @@ import os
 from dataclasses import dataclass
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.procfs import Descriptor, Mapping, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.procfs import Mapping, OpenDescriptor, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessFacts:
+class ProcessInfo:
     """Preflight's facts about one process."""
 
-    member: Member
+    member: TreeProcess
     comm: str
     status: dict[str, str]
-    descriptors: list[Descriptor]
+    descriptors: list[OpenDescriptor]
     mappings: list[Mapping]
     own_ipc: bool
     """Its ipc namespace differs from ours."""
@@ -33,14 +33,14 @@ class ProcessFacts:
         return [d.target for d in self.descriptors] + [m.name for m in self.mappings]
 
 
-def gather(tree: Tree) -> list[ProcessFacts]:
+def gather(tree: Tree) -> list[ProcessInfo]:
     """Read the facts of every living process of a tree. One that exits meanwhile is left out."""
     facts = []
     our_ipc = procfs.namespace(os.getpid(), "ipc")
     for member in tree.living:
         try:
             facts.append(
-                ProcessFacts(
+                ProcessInfo(
                     member,
                     procfs.read_stat(member.pid).comm,
                     procfs.status(member.pid),

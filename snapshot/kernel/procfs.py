@@ -47,7 +47,7 @@ def _gone_as(pid: int) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Stat:
+class ProcessStat:
     """The fields of /proc/PID/stat that matter here."""
 
     pid: int
@@ -90,7 +90,7 @@ class Mapping:
 
 
 @dataclass(frozen=True, slots=True)
-class Descriptor:
+class OpenDescriptor:
     """One entry of /proc/PID/fd."""
 
     fd: int
@@ -98,16 +98,18 @@ class Descriptor:
     """The link's text: a path, `socket:[1]`, `pipe:[2]`, `anon_inode:[eventpoll]`."""
 
 
-def _parse_stat(text: str) -> Stat:
+def _parse_stat(text: str) -> ProcessStat:
     # The name may contain anything, ")" included: it ends at the last one.
     head, tail = text.rsplit(")", 1)
     pid, comm = head.split(" (", 1)
     f = tail.split()
     cpu = (int(f[11]) + int(f[12])) / _TICKS
-    return Stat(int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29]))
+    return ProcessStat(
+        int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29])
+    )
 
 
-def read_stat(pid: int) -> Stat:
+def read_stat(pid: int) -> ProcessStat:
     with _gone_as(pid):
         return _parse_stat((PROC / str(pid) / "stat").read_text(errors="replace"))
 
@@ -243,13 +245,13 @@ def _rolled_up(pid: int, fields: str) -> int:
     return sum(int(words[1]) * 1024 for words in lines)
 
 
-def descriptors(pid: int) -> list[Descriptor]:
+def descriptors(pid: int) -> list[OpenDescriptor]:
     with _gone_as(pid):
         numbers = sorted(int(n) for n in os.listdir(PROC / str(pid) / "fd"))
     found = []
     for fd in numbers:
         try:
-            found.append(Descriptor(fd, os.readlink(f"/proc/{pid}/fd/{fd}")))
+            found.append(OpenDescriptor(fd, os.readlink(f"/proc/{pid}/fd/{fd}")))
         except FileNotFoundError:
             continue  # closed while we looked
     return found
@@ -263,7 +265,7 @@ def fdinfo(pid: int, fd: int) -> str:
         return ""
 
 
-def copy_of(pid: int, fd: int) -> int:
+def copy_descriptor(pid: int, fd: int) -> int:
     """A duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
     process = os.pidfd_open(pid)
     try:
@@ -307,7 +309,7 @@ def namespace(pid: int, kind: str) -> int:
 
 
 @cache
-def our_space() -> int:
+def own_pid_namespace() -> int:
     """Inode of the pid namespace that our pids belong to."""
     return namespace(os.getpid(), "pid")
 

@@ -18,7 +18,7 @@ _OFF = f"{_TUNABLE}=0"
 FIX = f"start the job with `cw-snapshot run` or with GLIBC_TUNABLES={_OFF}, or use kernel 5.13 or newer"
 
 
-def hidden() -> bool:
+def kernel_too_old() -> bool:
     """Whether this kernel is too old."""
     return [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < [5, 13]
 
@@ -26,7 +26,7 @@ def hidden() -> bool:
 def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """What to add to a new job's environment. The user's own choice stands."""
     tunables = environment.get("GLIBC_TUNABLES", "")
-    if not hidden() or f"{_TUNABLE}=" in tunables:
+    if not kernel_too_old() or f"{_TUNABLE}=" in tunables:
         return {}
     return {"GLIBC_TUNABLES": f"{tunables}:{_OFF}".lstrip(":")}
 

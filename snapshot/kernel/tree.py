@@ -30,7 +30,7 @@ _CAUSES = {
 }
 """Why a thread that got SIGSTOP may still be in a state."""
 
-_LOOKS = 16
+_MIN_ORPHAN_SCANS = 16
 """Looks at the orphans that a stop gets even after its deadline. A quiet job needs two."""
 
 
@@ -55,7 +55,7 @@ class StopTimeoutError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class TreeProcess:
     """One process of a tree."""
 
     pid: int
@@ -69,17 +69,17 @@ class Member:
 class Tree:
     """The members of a tree, parents before children."""
 
-    root: Member
-    members: tuple[Member, ...]
+    root: TreeProcess
+    members: tuple[TreeProcess, ...]
     stopped_before: frozenset[int] = frozenset()
     """Pids that somebody else stopped; they stay stopped."""
     reaper: int = 0
     """The init that adopts the job's orphans, if the root is its command."""
-    orphans: tuple[Member, ...] = ()
+    orphans: tuple[TreeProcess, ...] = ()
     """The members that are children of an init, like the root."""
 
     @property
-    def living(self) -> tuple[Member, ...]:
+    def living(self) -> tuple[TreeProcess, ...]:
         return tuple(m for m in self.members if not m.zombie)
 
     @property
@@ -88,9 +88,9 @@ class Tree:
         return frozenset(m.ns_pid for m in self.living if m.pid not in self.stopped_before)
 
 
-def _member(pid: int, known: dict[int, int]) -> Member | None:
+def _member(pid: int, known: dict[int, int]) -> TreeProcess | None:
     try:
-        return Member(pid, known.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
+        return TreeProcess(pid, known.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
     except ProcessGoneError:
         return None
 
@@ -115,7 +115,7 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
     return Tree(first, tuple(members), reaper=reaper, orphans=tuple(adopted))
 
 
-def _children(parent: Member, known: dict[int, int], seen: set[int]) -> list[Member]:
+def _children(parent: TreeProcess, known: dict[int, int], seen: set[int]) -> list[TreeProcess]:
     if parent.zombie:
         return []
     try:
@@ -142,7 +142,7 @@ def _threads(pid: int) -> list[int]:
         return []
 
 
-class _Stopping:
+class _StopAttempt:
     """One attempt to stop a tree."""
 
     def __init__(
@@ -162,8 +162,8 @@ class _Stopping:
         self._on_stopped = on_stopped
         self._deadline = time.monotonic() + limit.total_seconds()
         self._parents: set[int] = set()
-        self.members: list[Member] = []
-        self.signalled: list[Member] = []
+        self.members: list[TreeProcess] = []
+        self.signalled: list[TreeProcess] = []
         self.stopped_before: set[int] = set()
 
     def run(self) -> Tree:
@@ -183,7 +183,7 @@ class _Stopping:
         adopted = tuple(m for m in members if m.pid in self._orphans)
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
-    def _new_orphans(self, seen: set[int]) -> list[Member]:
+    def _new_orphans(self, seen: set[int]) -> list[TreeProcess]:
         """One that exits while we look may leave others, so "none" counts only if the list has held still."""
         before = None
         while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
@@ -193,7 +193,7 @@ class _Stopping:
             for pid in pids:
                 self._on_orphan(pid)
             self._looks += 1
-            if self._looks > _LOOKS and time.monotonic() > self._deadline:
+            if self._looks > _MIN_ORPHAN_SCANS and time.monotonic() > self._deadline:
                 raise StopTimeoutError(
                     limit_ms=self._limit.total_seconds() * 1e3,
                     evidence=["helpers of the job keep forking and exiting"],
@@ -202,7 +202,7 @@ class _Stopping:
                 return found
         return []
 
-    def _stop_level(self, level: list[Member]) -> None:
+    def _stop_level(self, level: list[TreeProcess]) -> None:
         self.members += level
         waiting = []
         for member in level:
@@ -287,15 +287,15 @@ def stop(
     Returns the stopped tree. If a task does not stop in time, everything is resumed and
     :class:`StopTimeoutError` is raised; the caller may retry.
     """
-    stopping = _Stopping(before, limit, on_stopped, on_orphan)
+    stopping = _StopAttempt(before, limit, on_stopped, on_orphan)
     try:
         return stopping.run()
     except BaseException:
-        go(stopping.signalled)
+        resume(stopping.signalled)
         raise
 
 
-def go(members: Iterable[Member], stopped_before: frozenset[int] = frozenset()) -> None:
+def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = frozenset()) -> None:
     """Resume members from the leaves up; pass them parents first. Those that somebody else stopped stay
     stopped."""
     for member in reversed(list(members)):
@@ -304,7 +304,7 @@ def go(members: Iterable[Member], stopped_before: frozenset[int] = frozenset()) 
                 os.kill(member.pid, signal.SIGCONT)
 
 
-def kill(members: Iterable[Member]) -> None:
+def kill(members: Iterable[TreeProcess]) -> None:
     """SIGKILL every member, parents first so that none restarts a child."""
     for member in members:
         if not member.zombie:

@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
 
 TOP = -1
-"""As :attr:`GroupFile.up`: the top of the hierarchy, however deep the job is."""
+"""As :attr:`CgroupFile.up`: the top of the hierarchy, however deep the job is."""
 
 _RENAMED = {
     "memory.current": "memory.usage_in_bytes",
@@ -28,12 +28,12 @@ _RENAMED |= {name: name for name in ("", "cgroup.procs", "pids.max", "pids.curre
 _V1_UNLIMITED = (1 << 63) - procfs.PAGE_SIZE
 _PERIOD = "100000"
 
-Reader = Callable[[Path], str | None]
+ReadText = Callable[[Path], str | None]
 """Gives a file's text, or None if there is no such file."""
 
 
 @dataclass(frozen=True, slots=True)
-class GroupFile:
+class CgroupFile:
     """A file's place, seen from the job's own group."""
 
     version: int
@@ -45,7 +45,7 @@ class GroupFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Groups:
+class CgroupView:
     """The groups of some processes, at the paths by which they see them."""
 
     mounted: tuple[Hierarchy, ...] = ()
@@ -57,13 +57,13 @@ class Groups:
         mounted = [h for h in self.mounted if h.version == version]
         return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
 
-    def locate(self, path: str) -> GroupFile | None:
+    def locate(self, path: str) -> CgroupFile | None:
         """None for a file of another group, or of no group."""
         return min(
-            self._places(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None
+            self._matches(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None
         )
 
-    def _places(self, path: Path) -> Iterator[GroupFile]:
+    def _matches(self, path: Path) -> Iterator[CgroupFile]:
         prefix = path.name.partition(".")[0]
         for hierarchy in (h for h in self.mounted if path.is_relative_to(h.mount)):
             for membership in self.memberships:
@@ -76,23 +76,23 @@ class Groups:
                     if folder in (path, path.parent) or (not up and folders[1:] and folder in path.parents):
                         name = "" if folder == path else str(path.relative_to(folder))
                         level = TOP if up and folder == folders[-1] else up
-                        yield GroupFile(hierarchy.version, controller, level, name)
+                        yield CgroupFile(hierarchy.version, controller, level, name)
 
 
-def of_processes(pids: Iterable[int]) -> Groups:
+def of_processes(pids: Iterable[int]) -> CgroupView:
     """The mounts are the first one's. Processes that have exited are left out."""
     mounted: list[Hierarchy] = []
     memberships = []
-    with cgroups.as_on_node():  # the kernel writes both files for the reader's cgroup namespace
+    with cgroups.node_cgroup_view():  # the kernel writes both files for the reader's cgroup namespace
         for pid in pids:
             with suppress(OSError):
                 base = procfs.PROC / str(pid)
                 mounted = mounted or cgroups.hierarchies(os.fsdecode((base / "mountinfo").read_bytes()))
                 memberships.append(os.fsdecode((base / "cgroup").read_bytes()))
-    return Groups(tuple(mounted), tuple(dict.fromkeys(memberships)))
+    return CgroupView(tuple(mounted), tuple(dict.fromkeys(memberships)))
 
 
-def candidates(file: GroupFile, groups: Groups) -> Iterator[Path]:
+def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
     """Where `groups` may have a file of the same meaning, the best place first."""
     folders = _from_level(file, groups.folders(file.controller, file.version))
     # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
@@ -103,7 +103,7 @@ def candidates(file: GroupFile, groups: Groups) -> Iterator[Path]:
             yield folder / _RENAMED[file.name]
 
 
-def limit_text(file: GroupFile, groups: Groups, read: Reader) -> str | None:
+def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | None:
     """For a file with a limit that `groups` lacks: what it would say there. None for other files."""
     if (form := _LIMITS.get(file.name)) is None:
         return None
@@ -128,5 +128,5 @@ _LIMITS: dict[str, Callable[[str | None, str, str | None], str]] = {
 }
 
 
-def _from_level(file: GroupFile, folders: list[Path]) -> list[Path]:
+def _from_level(file: CgroupFile, folders: list[Path]) -> list[Path]:
     return folders[-1:] if file.up == TOP else folders[file.up :] or folders[-1:]

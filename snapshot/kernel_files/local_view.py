@@ -10,13 +10,13 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
 from cw_snapshot.snapshot.kernel.mounts import visible_to
 from cw_snapshot.snapshot.kernel_files import cgroup_files
-from cw_snapshot.snapshot.kernel_files.cgroup_files import Groups
+from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupView
 
 
-class ThisNode:
+class LocalKernelView:
     """A :class:`.rules.Node`. Use it in the job's network namespace.
 
     :param owner: the uid of a job that is in no container.
@@ -30,7 +30,7 @@ class ThisNode:
         self.privileged = not owner and not isinstance(root, ContainerRoot)
 
     @cached_property
-    def groups(self) -> Groups:
+    def groups(self) -> CgroupView:
         return cgroup_files.of_processes([self._member])
 
     @cached_property
@@ -45,7 +45,7 @@ class ThisNode:
 
     def why_missing(self, path: str) -> str:
         try:
-            look(path, self._root_for(path))
+            stat_path(path, self._root_for(path))
         except OSError as error:
             return str(error.strerror)
         return ""
@@ -54,11 +54,11 @@ class ThisNode:
         user = self._user
 
         def ask() -> None:
-            with hold(path, self._root_for(path)) as held:
+            with open_path(path, self._root_for(path)) as held:
                 if writes and os.fstatvfs(held.fd).f_flag & os.ST_RDONLY:
                     raise OSError(errno.EROFS, "it is mounted read-only")
                 if user:
-                    credentials.require(held.fd, os.W_OK if writes else os.R_OK)
+                    credentials.check_access(held.fd, os.W_OK if writes else os.R_OK)
 
         try:
             credentials.call_as(user, ask)
@@ -70,14 +70,14 @@ class ThisNode:
 
     def read(self, path: Path) -> str | None:
         """Only a cgroup's file: a sandbox's user can mount any other in its place."""
-        with suppress(OSError), hold(path, self._root) as held:
+        with suppress(OSError), open_path(path, self._root) as held:
             kinds = {m.kind for m in visible_to(self._member).values() if m.device == held.stat.st_dev}
             if kinds & {"cgroup", "cgroup2"} and held.path.readlink().name == path.name:
                 return held.path.read_text()
         return None
 
     def device(self, kind: str, name: str) -> str:
-        with suppress(OSError), hold(f"/sys/class/{kind}", self._root) as folder:
+        with suppress(OSError), open_path(f"/sys/class/{kind}", self._root) as folder:
             path = os.path.normpath(f"/sys/class/{kind}/{os.readlink(name, dir_fd=folder.fd)}")
             return path if path.startswith("/sys/devices/") else ""
         return ""

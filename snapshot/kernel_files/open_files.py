@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
-from cw_snapshot.snapshot.kernel_files.cgroup_files import GroupFile, Groups, of_processes
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
+from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupFile, CgroupView, of_processes
 
 KEY = "kernel_files"
 """In a tree's metadata."""
 
-OF_TASK = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
+TASK_PATH = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
 """Groups: a pid, a thread's id if any, and the name below."""
 
 
-class Kind(StrEnum):
+class KernelFileKind(StrEnum):
     """Whose file it is."""
 
     NODE = "node"
@@ -36,11 +36,11 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class KernelFile:
     """One open file, working directory or inotify watch."""
 
     path: str
-    kind: Kind
+    kind: KernelFileKind
     writes: bool = False
     folder: bool = False
     pinned: bool = False
@@ -48,11 +48,11 @@ class Held:
     watch: bool = False
     denied: bool = False
     """Its holder could not open it again: it is of a process that is no longer dumpable (prctl(2))."""
-    group: GroupFile | None = None
+    group: CgroupFile | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Descriptor:
+class ProcessFd:
     """A process's descriptor of an open file."""
 
     ns_pid: int
@@ -60,22 +60,26 @@ class Descriptor:
     cloexec: bool
 
 
-class Images:
+class KernelFileImages:
     """The kernel's files in criu's images in `folder`. :attr:`entries` is empty if there are none."""
 
     def __init__(self, folder: Path) -> None:
         self.entries: list[Any] = []
-        self.files: list[tuple[Any, Held]] = []
-        self.watches: list[tuple[Any, Held]] = []
-        self.descriptors: dict[int, list[Descriptor]] = defaultdict(list)
+        self.files: list[tuple[Any, KernelFile]] = []
+        self.watches: list[tuple[Any, KernelFile]] = []
+        self.descriptors: dict[int, list[ProcessFd]] = defaultdict(list)
         """By the id of the open file."""
         data = (folder / "files.img").read_bytes()
-        if not any(top[1:-1].encode() + b"/" in data for top in KERNEL_S_OWN):  # a move's pause gets here
+        if not any(
+            top[1:-1].encode() + b"/" in data for top in KERNEL_FS_PREFIXES
+        ):  # a move's pause gets here
             return
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-        regs = [e.reg for e in entries if not e.reg.ext and absolute(e.reg.name).startswith(KERNEL_S_OWN)]
+        regs = [
+            e.reg for e in entries if not e.reg.ext and absolute(e.reg.name).startswith(KERNEL_FS_PREFIXES)
+        ]
         handles = [w.f_handle for e in entries for w in e.ify.wd]
-        handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_S_OWN)]
+        handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_FS_PREFIXES)]
         if not (regs or handles):
             return
         self.entries = entries
@@ -84,10 +88,10 @@ class Images:
         fds, pinned = self._read_tasks(folder)
         for reg in regs:
             path = absolute(reg.name)
-            below = match[3] or "" if (match := OF_TASK.fullmatch(path)) else ""
-            if below.startswith("net/") and kind_of(path, threads, fds) is not Kind.PROCESS:
+            below = match[3] or "" if (match := TASK_PATH.fullmatch(path)) else ""
+            if below.startswith("net/") and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
                 path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
-            held = Held(
+            held = KernelFile(
                 path,
                 kind_of(path, threads, fds),
                 writes=reg.flags & images.O_ACCMODE != os.O_RDONLY,
@@ -98,11 +102,11 @@ class Images:
             self.files.append((reg, held))
         for handle in handles:
             path = os.fsdecode(handle.path)
-            self.watches.append((handle, Held(path, kind_of(path, threads, fds), watch=True)))
+            self.watches.append((handle, KernelFile(path, kind_of(path, threads, fds), watch=True)))
 
     def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
         """The files of such a process belong to root, and only it passes their ptrace check (proc_pid(5))."""
-        match = OF_TASK.fullmatch(absolute(reg.name))
+        match = TASK_PATH.fullmatch(absolute(reg.name))
         process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
         if (
             not (mm := folder / f"mm-{process}.img").exists()
@@ -126,51 +130,60 @@ class Images:
             of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
             pinned |= {vma.file_id for vma in images.vmas(folder, pid) if vma.status & of_files}
             for one in table:
-                self.descriptors[one.id].append(Descriptor(pid, one.fd, bool(one.flags & 1)))
+                self.descriptors[one.id].append(ProcessFd(pid, one.fd, bool(one.flags & 1)))
         return fds, pinned
 
 
-def kind_of(path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]) -> Kind:
+def kind_of(
+    path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]
+) -> KernelFileKind:
     """:param threads, fds: by the pids of the job's processes."""
-    if not (match := OF_TASK.fullmatch(path)):
-        return Kind.NODE
+    if not (match := TASK_PATH.fullmatch(path)):
+        return KernelFileKind.NODE
     pid, name = int(match[1]), match[3] or ""
     tid = int(match[2] or pid)
     process = next((leader for leader, tids in threads.items() if pid in tids), 0)
     if tid not in threads.get(process, ()):
-        return Kind.ENDED
+        return KernelFileKind.ENDED
     top, _, below = name.partition("/")
     if top in ("fd", "fdinfo") and below:
-        return Kind.THREAD if below in map(str, fds.get(process, ())) else Kind.ENDED
-    return Kind.PROCESS if process == pid == tid and not (top == "map_files" and below) else Kind.THREAD
+        return KernelFileKind.THREAD if below in map(str, fds.get(process, ())) else KernelFileKind.ENDED
+    return (
+        KernelFileKind.PROCESS
+        if process == pid == tid and not (top == "map_files" and below)
+        else KernelFileKind.THREAD
+    )
 
 
-def of_images(folder: Path, root: Groups, pids: Iterable[int]) -> list[Held]:
+def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[KernelFile]:
     """At a take.
 
     :param root: the groups of the job's root.
     :param pids: its processes, which may be in others.
     """
-    found = Images(folder)
+    found = KernelFileImages(folder)
     different = dict.fromkeys(held for _, held in (*found.files, *found.watches))
     others = of_processes(pids).memberships if different else ()
     groups = replace(root, memberships=(*root.memberships, *others))
     return [replace(held, group=groups.locate(held.path)) for held in different]
 
 
-def to_metadata(files: list[Held]) -> dict[str, Any]:
-    def plain(held: Held) -> dict[str, Any]:
+def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
+    def plain(held: KernelFile) -> dict[str, Any]:
         return {name: value for name, value in asdict(held).items() if value} | {"kind": held.kind.value}
 
     return {KEY: [plain(held) for held in files]} if files else {}
 
 
-def of_metadata(metadata: Mapping[str, Any]) -> list[Held]:
+def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
     """Empty for a snapshot of a release that did not record them."""
     return [
-        Held(
+        KernelFile(
             **one
-            | {"kind": Kind(one["kind"]), "group": GroupFile(**one["group"]) if "group" in one else None}
+            | {
+                "kind": KernelFileKind(one["kind"]),
+                "group": CgroupFile(**one["group"]) if "group" in one else None,
+            }
         )
         for one in metadata.get(KEY, ())
     ]

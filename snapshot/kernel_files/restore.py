@@ -20,19 +20,29 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel_files import open_files as held_files
-from cw_snapshot.snapshot.kernel_files.local_view import ThisNode
-from cw_snapshot.snapshot.kernel_files.open_files import OF_TASK, Held, Images, Kind
-from cw_snapshot.snapshot.kernel_files.rules import PLAIN_OF_TASK, Act, Decision, decide
+from cw_snapshot.snapshot.kernel_files.local_view import LocalKernelView
+from cw_snapshot.snapshot.kernel_files.open_files import (
+    TASK_PATH,
+    KernelFile,
+    KernelFileImages,
+    KernelFileKind,
+)
+from cw_snapshot.snapshot.kernel_files.rules import (
+    UNPRIVILEGED_TASK_FILE,
+    KernelFileAction,
+    KernelFileDecision,
+    decide,
+)
 from cw_snapshot.snapshot.native import program
 
 CODE = "kernel-file"
-_NO = {
-    Act.REFUSE: (
+_REFUSALS = {
+    KernelFileAction.REFUSE: (
         CODE,
         "the job holds a file of /proc or /sys that it can't have here",
         "restore it on a node, and in a control group, where its owner can open this file",
     ),
-    Act.CONSENT: (
+    KernelFileAction.CONSENT: (
         "needs-trust",
         "the job holds a file of /proc or /sys that only root could open for it",
         "have root use `restore --trust`",
@@ -56,12 +66,17 @@ class KernelFileNotOpenedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def findings(decisions: Iterable[Decision]) -> list[Finding]:
+def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
     """Refusals. A watch that can't come back is reported to the job as a deletion instead."""
     lines = {
-        (d.act, f"{d.held.path}: {d.text}"): None for d in decisions if d.act in _NO and not d.held.watch
+        (d.act, f"{d.held.path}: {d.text}"): None
+        for d in decisions
+        if d.act in _REFUSALS and not d.held.watch
     }
-    return [Finding(_NO[act][0], Severity.REFUSAL, _NO[act][1], line, _NO[act][2]) for act, line in lines]
+    return [
+        Finding(_REFUSALS[act][0], Severity.REFUSAL, _REFUSALS[act][1], line, _REFUSALS[act][2])
+        for act, line in lines
+    ]
 
 
 class RestoredKernelFiles:
@@ -72,8 +87,8 @@ class RestoredKernelFiles:
     """
 
     def __init__(self, metadata: Mapping[str, Any], root: Root, owner: int, *, trust: bool) -> None:
-        self._recorded = held_files.of_metadata(metadata)
-        self._node = ThisNode(root, owner, os.getpid())
+        self._recorded = held_files.from_metadata(metadata)
+        self._node = LocalKernelView(root, owner, os.getpid())
         self._trust = trust
         self.deferred: dict[int, list[str]] = defaultdict(list)
         """cw-reopen's arguments, by the pids in the images."""
@@ -82,12 +97,12 @@ class RestoredKernelFiles:
         """Refusals, by the metadata."""
         return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
 
-    def adapt(self, folder: Path, notes: list[str]) -> list[Finding]:
+    def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
         """Edit criu's images. Returns refusals by them, whatever the metadata has said."""
-        found, decisions = Images(folder), []
+        found, decisions = KernelFileImages(folder), []
         groups = {held.path: held.group for held in self._recorded}
 
-        def decided(held: Held) -> Decision:
+        def decided(held: KernelFile) -> KernelFileDecision:
             decisions.append(
                 decide(replace(held, group=groups.get(held.path)), self._node, trust=self._trust)
             )
@@ -95,24 +110,24 @@ class RestoredKernelFiles:
 
         for handle, held in found.watches:
             decision = decided(held)
-            if decision.act is not Act.OPEN or decision.path != held.path:
-                handle.path = decision.path if decision.act is Act.OPEN else _NO_TASK + held.path
+            if decision.act is not KernelFileAction.OPEN or decision.path != held.path:
+                handle.path = decision.path if decision.act is KernelFileAction.OPEN else _NO_TASK + held.path
         for reg, held in found.files:
             decision = decided(held)
-            if decision.act is Act.OPEN and decision.path != held.path:
+            if decision.act is KernelFileAction.OPEN and decision.path != held.path:
                 reg.name = decision.path
-            elif decision.act in (Act.REOPEN, Act.CONSTANT):
+            elif decision.act in (KernelFileAction.REOPEN, KernelFileAction.CONSTANT):
                 self._defer(reg, decision, found)
         _store(folder, found)
         notes += [
             f"this control group has no {d.path}: the job's descriptor of it reads {d.text.strip()!r}, and "
             "won't follow later changes"
             for d in decisions
-            if d.act is Act.CONSTANT and not d.held.watch
+            if d.act is KernelFileAction.CONSTANT and not d.held.watch
         ]
         return findings(decisions)
 
-    def _defer(self, reg: Any, decision: Decision, found: Images) -> None:
+    def _defer(self, reg: Any, decision: KernelFileDecision, found: KernelFileImages) -> None:
         for one in found.descriptors[reg.id]:
             flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
             numbers = map(str, (one.fd, flags, reg.pos))
@@ -134,38 +149,46 @@ class RestoredKernelFiles:
                 raise KernelFileNotOpenedError(pid=ns_pid, evidence=told or [str(error)]) from error
 
 
-def for_plain_criu(folder: Path) -> list[Held]:
+def for_plain_criu(folder: Path) -> list[KernelFile]:
     """Make the edits that do not depend on the node. Returns the files that criu will open."""
-    _store(folder, found := Images(folder))
-    return [held for _, held in found.files if held.kind is not Kind.ENDED]
+    _store(folder, found := KernelFileImages(folder))
+    return [held for _, held in found.files if held.kind is not KernelFileKind.ENDED]
 
 
-def _store(folder: Path, found: Images) -> None:
+def _store(folder: Path, found: KernelFileImages) -> None:
     if not found.entries:
         return
     for reg, _ in found.files:  # sizes and modes differ between kernels and groups
         reg.ClearField("size")
         if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
             reg.ClearField("mode")
-    if remaps := list(_end(folder, [pair for pair in found.files if pair[1].kind is Kind.ENDED])):
+    if remaps := list(
+        _remap_to_dead_process(folder, [pair for pair in found.files if pair[1].kind is KernelFileKind.ENDED])
+    ):
         if not (path := folder / "remap-fpath.img").exists():
             path.write_bytes(_REMAP_HEAD)
         images.store(path, [*images.load(path, "remap_file_path", "remap_file_path_entry"), *remaps])
     images.store(folder / "files.img", found.entries)
 
 
-def _end(folder: Path, files: Sequence[tuple[Any, Held]]) -> Iterator[Any]:
+def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]) -> Iterator[Any]:
     """Rename each to a file of a process that criu makes for a moment (criu/files-reg.c,
     collect_remap_dead_process). That has no threads and descriptors, and runs as root."""
     tasks = images.tasks(folder) if files else []
     used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
     spare = next(pid for pid in count(2) if pid not in used)
     for reg, held in files:
-        match = OF_TASK.fullmatch(held.path)
+        match = TASK_PATH.fullmatch(held.path)
         assert match is not None
         pid, name = int(match[2] or match[1]), match[3] or ""
         pid = pid if pid and pid not in used else spare
-        name = "" if held.folder else name if PLAIN_OF_TASK.fullmatch(name) and "/" not in name else "stat"
+        name = (
+            ""
+            if held.folder
+            else name
+            if UNPRIVILEGED_TASK_FILE.fullmatch(name) and "/" not in name
+            else "stat"
+        )
         reg.name, reg.pos = f"/proc/{pid}/{name}".rstrip("/"), 0
         reg.flags &= ~images.O_ACCMODE
         yield images.message("remap_file_path", "remap_file_path_entry")(

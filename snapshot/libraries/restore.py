@@ -17,9 +17,9 @@ from typing import Any
 
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.records import OLD_COPIES, OLD_COPY, FileRecord
-from cw_snapshot.snapshot.files.restore.comparison import folder_gone, observe, redirected
-from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile, create, edit_images
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy, decide
+from cw_snapshot.snapshot.files.restore.comparison import folder_gone, inspect_file, redirected_path
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, create, edit_images
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.libraries.selection import is_driver
@@ -33,7 +33,7 @@ def _version(record: FileRecord) -> _Version:
     return record.path, record.size, record.build_id, record.ino, record.mtime_ns
 
 
-def origin(record: FileRecord) -> str:
+def original_path(record: FileRecord) -> str:
     """Where the job had loaded a file from, even if it has a copy since an earlier restore."""
     return match["origin"] if (match := OLD_COPY.fullmatch(record.path)) else record.path
 
@@ -41,10 +41,10 @@ def origin(record: FileRecord) -> str:
 def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
     """Whether a library's package is not installed, or not mounted. The job would soon miss more of it than
     a copy can replace."""
-    return origin(record) == record.path and folder_gone(record.path, root)
+    return original_path(record) == record.path and folder_gone(record.path, root)
 
 
-class OldLibraries:
+class LibraryCopies:
     """The copies of one restore or move. Call the methods in the order they are defined.
 
     :param own: the incarnation's folder; for a plan it need not exist.
@@ -53,54 +53,61 @@ class OldLibraries:
     def __init__(self, own: Path) -> None:
         self._folder = own.resolve() / OLD_COPIES
         self._streams: dict[_Version, str] = {}
-        self._decided: dict[_Version, tuple[Act, str]] = {}
+        self._decided: dict[_Version, tuple[FileAction, str]] = {}
         self._made: dict[_Version, Path] = {}
         self._supplied = False
 
-    def learn(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
+    def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
         """Note the copies that come with a skeleton. Those of an earlier one stay."""
         copies = metadata.get(KEY, {})
         self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
 
-    def amend(self, decisions: Sequence[Decision]) -> list[Decision]:
+    def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
         """Put a copy in the place of each refusal that it can avert. Nothing is changed."""
-        return [self._amended(decision) for decision in decisions]
+        return [self._substitute(decision) for decision in decisions]
 
-    def _amended(self, decision: Decision) -> Decision:
-        record, refused = decision.record, decision.act is Act.REFUSE
+    def _substitute(self, decision: FileDecision) -> FileDecision:
+        record, refused = decision.record, decision.act is FileAction.REFUSE
         if refused and is_driver(record.path):
             fix = "it is part of the GPU driver or of rdma-core: use a node that has the job's version"
             return replace(decision, why=f"{decision.why}; {fix}")
         version = _version(record)
-        if record.writable or version not in self._streams or not (refused or origin(record) != record.path):
+        if (
+            record.writable
+            or version not in self._streams
+            or not (refused or original_path(record) != record.path)
+        ):
             return decision
         if version not in self._decided:  # a move compares contents only ahead of its pause
             self._decided[version] = self._decide(record)
-        return Decision(record, *self._decided[version])
+        return FileDecision(record, *self._decided[version])
 
-    def _decide(self, record: FileRecord) -> tuple[Act, str]:
-        loaded = replace(record, path=origin(record), carried="")
-        why = decide(loaded, observe(loaded), FilePolicy.REFUSE).why.partition(";")[0]
+    def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
+        loaded = replace(record, path=original_path(record), carried="")
+        why = decide(loaded, inspect_file(loaded), FilePolicy.REFUSE).why.partition(";")[0]
         if lacks_folder(record):
-            return Act.REFUSE, why
+            return FileAction.REFUSE, why
         nearest = next(folder for folder in self._folder.parents if folder.exists())
         if os.statvfs(nearest).f_flag & os.ST_NOEXEC:
             fix = "mount it with exec, or choose another state directory"
-            return Act.REFUSE, f"the job needs its old copy, but {nearest} is mounted noexec: {fix}"
-        return Act.OLD_COPY, why
+            return FileAction.REFUSE, f"the job needs its old copy, but {nearest} is mounted noexec: {fix}"
+        return FileAction.OLD_COPY, why
 
-    def supply(self, decisions: Sequence[Decision], pour: PourFile, images: Path) -> None:
+    def write_copies(self, decisions: Sequence[FileDecision], pour: WriteStoredFile, images: Path) -> None:
         """Write the copies that are not there yet, and put their names into criu's images."""
         edits = {}
-        for record in (d.record for d in decisions if d.act is Act.OLD_COPY):
+        for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
             if (version := _version(record)) not in self._made:
                 self._supplied = True
                 self._folder.mkdir(mode=stat.S_IRWXU, exist_ok=True)
                 copy = replace(
-                    record, path=origin(record), mode=record.mode & ~SET_ID, carried=self._streams[version]
+                    record,
+                    path=original_path(record),
+                    mode=record.mode & ~SET_ID,
+                    carried=self._streams[version],
                 )
                 # Numbered: a job's older and newer processes may have two builds from one path.
-                path = redirected(copy, self._folder / str(len(self._made)))
+                path = redirected_path(copy, self._folder / str(len(self._made)))
                 create(ROOT, path, copy, partial(pour, copy))
                 self._made[version] = path
             edits[record.id] = ImageEdit(name=str(self._made[version]), any_size=bool(record.mode & SET_ID))
@@ -112,9 +119,9 @@ class OldLibraries:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
-def missed_updates(decisions: Sequence[Decision]) -> list[str]:
+def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
     """For the user: which of the node's updates the job lacks."""
-    paths = sorted({origin(d.record) for d in decisions if d.act is Act.OLD_COPY and d.why})
+    paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
     what = (
         "until it is restarted, the job runs on the snapshot's copies of these, without this node's updates"
     )

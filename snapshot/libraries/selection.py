@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 _OWN_FILE_BYTES = 4 << 20
 _OWN_TOTAL_BYTES = 32 << 20
 """Of libraries in no package. A Python environment has gigabytes, and patching a node leaves it alone."""
-_MOST_FILES = 512
+_MAX_FILES = 512
 """Each costs a descriptor until it is stored."""
 
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
@@ -30,7 +30,7 @@ _DRIVER = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Mapped:
+class MappedLibrary:
     """A file that the job has mapped, and can't change."""
 
     path: str
@@ -51,7 +51,7 @@ def is_driver(path: str) -> bool:
     return bool(_DRIVER.fullmatch(path)) or is_driver_file(path)
 
 
-def choose(mapped: Iterable[Mapped], budget: int) -> list[Mapped]:
+def choose(mapped: Iterable[MappedLibrary], budget: int) -> list[MappedLibrary]:
     """Old copies whatever their size; within `budget` bytes, the system's files, then the job's own small
     libraries. The smallest come first, so that one large library does not displace libc."""
     files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))
@@ -60,10 +60,10 @@ def choose(mapped: Iterable[Mapped], budget: int) -> list[Mapped]:
     system = _within([m for m in others if is_system(m.path)], budget)
     own = [m for m in others if m.code and m.size <= _OWN_FILE_BYTES and not is_system(m.path)]
     left = min(budget - sum(m.size for m in system), _OWN_TOTAL_BYTES)
-    return [m for m in files if m.old_copy] + (system + _within(own, left))[:_MOST_FILES]
+    return [m for m in files if m.old_copy] + (system + _within(own, left))[:_MAX_FILES]
 
 
-def _within(ascending: list[Mapped], budget: int) -> list[Mapped]:
+def _within(ascending: list[MappedLibrary], budget: int) -> list[MappedLibrary]:
     for count, file in enumerate(ascending):
         if (budget := budget - file.size) < 0:
             return ascending[:count]

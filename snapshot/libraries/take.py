@@ -16,20 +16,20 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.build_ids import build_id
-from cw_snapshot.snapshot.files.contents import CarriedBytes
-from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, leading
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, primary_records
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
-from cw_snapshot.snapshot.kernel.tree import Member
-from cw_snapshot.snapshot.libraries.selection import Mapped, choose, is_system
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
+from cw_snapshot.snapshot.libraries.selection import MappedLibrary, choose, is_system
 
 KEY = "library_copies"
 """In a tree's metadata: the stream of each copy, by the path in the file's records."""
 
 
-class LibraryBytes:
+class LibrarySource:
     """An open library as a source like those of `spool`. It is not held in memory."""
 
     def __init__(self, fd: int) -> None:
@@ -58,12 +58,12 @@ class LibraryBytes:
             self.intact = unchanged and not self._failed
         self.close()
 
-    def in_memory(self) -> CarriedBytes:
+    def in_memory(self) -> FileContents:
         """Read all of it now."""
         data = bytearray(self.size)
         self.read_into(0, memoryview(data))
         self.finish()
-        return CarriedBytes([(0, bytes(data))], self.size)
+        return FileContents([(0, bytes(data))], self.size)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -75,16 +75,16 @@ class TakenLibraries:
     """Call the methods in the order they are defined."""
 
     def __init__(self) -> None:
-        self._opened: dict[str, tuple[str, LibraryBytes]] = {}
+        self._opened: dict[str, tuple[str, LibrarySource]] = {}
 
     def open(
-        self, folder: Path, members: Iterable[Member], records: Sequence[FileRecord], budget: int
-    ) -> dict[str, LibraryBytes]:
+        self, folder: Path, members: Iterable[TreeProcess], records: Sequence[FileRecord], budget: int
+    ) -> dict[str, LibrarySource]:
         """The libraries to store, by stream name.
 
         :param folder: criu's images.
         """
-        files = {r.path: r for r in leading(records) if not (r.writable or r.our_launcher)}
+        files = {r.path: r for r in primary_records(records) if not (r.writable or r.is_own_binary)}
         paths = {r.id: r.path for r in records if r.path in files}
         mappings: dict[str, list[tuple[int, images.Vma]]] = {}
         for member in members:
@@ -92,7 +92,9 @@ class TakenLibraries:
                 if vma.status & (images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED) and vma.file_id in paths:
                     mappings.setdefault(paths[vma.file_id], []).append((member.pid, vma))
         mapped = [
-            Mapped(path, files[path].size, any(v.prot & PROT_EXEC for _, v in found), is_old_copy(path))
+            MappedLibrary(
+                path, files[path].size, any(v.prot & PROT_EXEC for _, v in found), is_old_copy(path)
+            )
             for path, found in mappings.items()
         ]
         for one in choose(mapped, budget):
@@ -113,7 +115,7 @@ class TakenLibraries:
             source.close()
 
 
-def foreseen(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> list[Mapped]:
+def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> list[MappedLibrary]:
     """What a take would copy now.
 
     :param mappings: of the job's processes, by pid.
@@ -129,7 +131,7 @@ def foreseen(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> l
     for path, link in links.items():
         if (path in code or is_system(path) or is_old_copy(path)) and not path.endswith(" (deleted)"):
             with suppress(OSError):  # unmapped meanwhile
-                mapped.append(Mapped(path, Path(link).stat().st_size, path in code, is_old_copy(path)))
+                mapped.append(MappedLibrary(path, Path(link).stat().st_size, path in code, is_old_copy(path)))
     return choose(mapped, budget)
 
 
@@ -138,17 +140,17 @@ def is_old_copy(path: str) -> bool:
     one of root's, but not within another of root's."""
     with suppress(OSError):
         if match := OLD_COPY.fullmatch(path):
-            with hold(match["folder"]) as folder:
+            with open_path(match["folder"]) as folder:
                 both = folder.stat, os.fstat(folder.above[-1])
             return all((seen.st_uid, stat.S_IMODE(seen.st_mode)) == (0, stat.S_IRWXU) for seen in both)
     return False
 
 
-def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> LibraryBytes | None:
+def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> LibrarySource | None:
     for fd in _candidates(record.path, mappings, old):
         with suppress(OSError):
-            if _is_it(record, held := Path(f"/proc/self/fd/{fd}")):
-                return LibraryBytes(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            if _matches_record(record, held := Path(f"/proc/self/fd/{fd}")):
+                return LibrarySource(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
     return None
 
 
@@ -161,12 +163,12 @@ def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool
                 yield fd
             finally:
                 os.close(fd)
-    with suppress(OSError), hold(path) as file:
+    with suppress(OSError), open_path(path) as file:
         if old or (not file.exposed and file.stat.st_mode & stat.S_IROTH):
             yield file.fd
 
 
-def _is_it(record: FileRecord, file: Path) -> bool:
+def _matches_record(record: FileRecord, file: Path) -> bool:
     """Whether a file is what the job had at the stop."""
     now = file.stat()
     if not stat.S_ISREG(now.st_mode) or now.st_size != record.size:

@@ -18,9 +18,9 @@ import numpy.typing as npt
 
 from cw_snapshot.snapshot.kernel.pagemap import Runs, addresses_of, runs_of
 
-Numbers = npt.NDArray[np.uint64]
+UInt64Array = npt.NDArray[np.uint64]
 
-LEAST_PAGES = 64
+MIN_SHARED_PAGES = 64
 """A parent and child that share fewer pages form no family. Any two processes share a few by chance, and a
 family costs three small images."""
 _WAITS = (0.0, 0.002, 0.008, 0.03, 0.1)
@@ -34,23 +34,23 @@ _MOST_MOVING = 4096
 class TaskPages:
     """The pages of one task."""
 
-    addresses: Numbers
+    addresses: UInt64Array
     """Ascending."""
-    frames: Numbers
+    frames: UInt64Array
     """Page frame numbers; 0 = not known, such a page is never shared."""
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class ForkFamily:
     """Processes that share pages, and these pages: one content for each address."""
 
     root: int
     """The member with no parent in the family."""
-    addresses: Numbers
+    addresses: UInt64Array
     """Ascending."""
     origins: npt.NDArray[np.int64]
     """The member from which each page is to be read."""
-    members: Mapping[int, Numbers]
+    members: Mapping[int, UInt64Array]
     """For each member the addresses at which it has the family's page."""
 
     def pieces(self) -> list[tuple[int, int, int]]:
@@ -66,7 +66,7 @@ class Family:
         return runs_of(self.members[member])
 
 
-def locate(runs: Mapping[int, Runs], read: Callable[[int, Runs], Numbers]) -> dict[int, TaskPages]:
+def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]) -> dict[int, TaskPages]:
     """Find the frames of the pages of tasks that do not run. A single task shares nothing, and is left out.
 
     The kernel moves pages at any time, to compact memory (Documentation/mm/page_migration.rst). A frame
@@ -78,7 +78,9 @@ def locate(runs: Mapping[int, Runs], read: Callable[[int, Runs], Numbers]) -> di
     """
     if len(runs) < 2:
         return {}
-    pages = {pid: TaskPages(addresses_of(runs[pid]), frames) for pid, frames in _agreed(runs, read).items()}
+    pages = {
+        pid: TaskPages(addresses_of(runs[pid]), frames) for pid, frames in _stable_frames(runs, read).items()
+    }
     before = math.inf
     for wait in _WAITS:
         unknown = np.unique(np.concatenate([task.addresses[task.frames == 0] for task in pages.values()]))
@@ -86,28 +88,30 @@ def locate(runs: Mapping[int, Runs], read: Callable[[int, Runs], Numbers]) -> di
             break
         before = len(unknown)
         time.sleep(wait)
-        places = {pid: _places(task.addresses, unknown) for pid, task in pages.items()}
+        places = {pid: _indices_of(task.addresses, unknown) for pid, task in pages.items()}
         again = {pid: runs_of(task.addresses[places[pid]]) for pid, task in pages.items()}
-        for pid, frames in _agreed(again, read).items():
+        for pid, frames in _stable_frames(again, read).items():
             pages[pid].frames[places[pid]] = frames
     return pages
 
 
-def _agreed(runs: Mapping[int, Runs], read: Callable[[int, Runs], Numbers]) -> dict[int, Numbers]:
+def _stable_frames(
+    runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]
+) -> dict[int, UInt64Array]:
     frames = {pid: read(pid, runs[pid]) for pid in runs}
     for pid, first in frames.items():
         first[first != read(pid, runs[pid])] = 0
     return frames
 
 
-def _places(addresses: Numbers, wanted: Numbers) -> npt.NDArray[np.intp]:
+def _indices_of(addresses: UInt64Array, wanted: UInt64Array) -> npt.NDArray[np.intp]:
     """The indices of those `wanted` that are among the ascending `addresses`."""
     at = np.searchsorted(addresses, wanted)
     places: npt.NDArray[np.intp] = at[at < np.searchsorted(addresses, wanted, side="right")]
     return places
 
 
-def families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[Family]:
+def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[ForkFamily]:
     """Find the families of a tree.
 
     :param pages: the pages of every task whose pages can be shared, parents before children.
@@ -119,8 +123,8 @@ def families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list
         parent = parents.get(child, 0)
         if parent not in pages:
             continue
-        in_child, in_parent = common(pages[child], pages[parent])
-        if np.count_nonzero(in_child) >= LEAST_PAGES:
+        in_child, in_parent = shared_pages(pages[child], pages[parent])
+        if np.count_nonzero(in_child) >= MIN_SHARED_PAGES:
             shared[child].append(in_child)
             shared[parent].append(in_parent)
             group[child] = group[parent]
@@ -132,7 +136,7 @@ def families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list
     return found
 
 
-def common(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
+def shared_pages(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
     """For each of two tasks, the pages that it shares with the other."""
     _, c, p = np.intersect1d(child.addresses, parent.addresses, assume_unique=True, return_indices=True)
     same = (child.frames[c] == parent.frames[p]) & (child.frames[c] != 0)
@@ -147,7 +151,7 @@ def _chosen(pages: TaskPages, masks: Sequence[npt.NDArray[np.bool_]]) -> TaskPag
     return TaskPages(pages.addresses[mask], pages.frames[mask])
 
 
-def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> Family:
+def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> ForkFamily:
     """Build a family. If its branches have different pages at an address, pick the most shared one."""
     address = np.concatenate([pages.addresses for _, pages in candidates])
     frame = np.concatenate([pages.frames for _, pages in candidates])
@@ -168,4 +172,4 @@ def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> Family:
     listed = wins[number]
     rows = {pid: address[listed & (member == index)] for index, pid in enumerate(pids.tolist())}
     members = {pid: found for pid, found in rows.items() if len(found)}
-    return Family(root, address[first][winners], pids[member[first][winners]], members)
+    return ForkFamily(root, address[first][winners], pids[member[first][winners]], members)

@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.pagemap import Runs, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
-from cw_snapshot.snapshot.memory.families import Family
+from cw_snapshot.snapshot.memory.families import ForkFamily
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
 
 FOLDER = "family"
@@ -39,16 +39,16 @@ _MOST_MAPPINGS = 30_000
 """Half of what vm.max_map_count allows by default. A member that would have more is not split."""
 
 
-def pages_name(family: Family) -> str:
+def pages_name(family: ForkFamily) -> str:
     return f"pages-{family.root}.img"
 
 
-def write(folder: Path, family: Family) -> None:
+def write(folder: Path, family: ForkFamily) -> None:
     """Describe a family in the images of its members, all but the pages themselves."""
     (folder / FOLDER).mkdir(mode=0o700, exist_ok=True)
     present = [pagemap_entry(start, size, PE_PRESENT) for start, size in runs_of(family.addresses)]
     head = images.message("pagemap", "pagemap_head")(pages_id=family.root)
-    _cut_alike(folder, family)
+    _split_at_same_boundaries(folder, family)
     for member in family.members:
         own = folder / f"pagemap-{member}.img"
         common = folder / FOLDER / own.name
@@ -60,21 +60,21 @@ def write(folder: Path, family: Family) -> None:
         images.store(own, [first, *sorted(entries, key=lambda e: e.vaddr)])
 
 
-def _cut_alike(folder: Path, family: Family) -> None:
+def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
     """In the images, split the members' mappings that have shared pages at each other's boundaries."""
     mm = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
     cuts = np.unique(
         [end for m in mm.values() for v in m.vmas if _shares(v, family) for end in (v.start, v.end)]
     )
     for pid, entry in mm.items():
-        made = [part for v in entry.vmas for part in (_cut(v, cuts) if _shares(v, family) else [v])]
+        made = [part for v in entry.vmas for part in (_split_mapping(v, cuts) if _shares(v, family) else [v])]
         if len(entry.vmas) < len(made) <= _MOST_MAPPINGS:
             del entry.vmas[:]
             entry.vmas.extend(made)
             images.store(folder / f"mm-{pid}.img", [entry])
 
 
-def _shares(vma: Any, family: Family) -> bool:
+def _shares(vma: Any, family: ForkFamily) -> bool:
     """Whether a mapping has pages of the family and can be split."""
     kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
     whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
@@ -84,7 +84,7 @@ def _shares(vma: Any, family: Family) -> bool:
     return bool(first < last)
 
 
-def _cut(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
+def _split_mapping(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
     inside = cuts[(cuts > vma.start) & (cuts < vma.end)].tolist()
     parts = []
     for start, end in pairwise([vma.start, *inside, vma.end]):
@@ -125,7 +125,7 @@ class FamilyPages:
 
     def __init__(
         self,
-        family: Family,
+        family: ForkFamily,
         readers: dict[int, int],
         *,
         still_valid: Callable[[int], bool],

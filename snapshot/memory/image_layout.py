@@ -15,7 +15,7 @@ _ACCESS = ((1, "r"), (2, "w"), (4, "x"))
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class ImagedMapping:
+class DumpedMapping:
     """A mapping in human-readable form."""
 
     start: int
@@ -46,21 +46,21 @@ def is_needed(name: str) -> bool:
     )
 
 
-def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[ImagedMapping]:
+def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[DumpedMapping]:
     """The mappings of a process, with identical adjacent ones merged.
 
     :param files: path of each file, by its id in the images.
     """
-    found: list[ImagedMapping] = []
+    found: list[DumpedMapping] = []
     for vma in images.vmas(folder, ns_pid):
         access = "".join(letter if vma.prot & bit else "-" for bit, letter in _ACCESS)
         access += "p" if vma.flags & images.MAP_PRIVATE else "s"
         name = files.get(vma.file_id, "") if vma.status & _OF_FILES else ""
         before = found[-1] if found else None
         if before and (before.end, before.access, before.name) == (vma.start, access, name):
-            found[-1] = ImagedMapping(before.start, vma.end, access, name)
+            found[-1] = DumpedMapping(before.start, vma.end, access, name)
         else:
-            found.append(ImagedMapping(vma.start, vma.end, access, name))
+            found.append(DumpedMapping(vma.start, vma.end, access, name))
     return found
 
 

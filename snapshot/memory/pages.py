@@ -29,7 +29,7 @@ class MemoryUnreadableError(CwError):
     exit_code = ExitCode.LOST
 
 
-class PourFailedError(CwError):
+class PageWriteFailedError(CwError):
     """A page at {address:#x} could not be written into restored process {pid}: {why}.
 
     Fix: `cw-snapshot doctor` shows whether this kernel allows forced writes to /proc/PID/mem.
@@ -153,19 +153,19 @@ class ProcessPages:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class PreservedRange:
     """Bytes of a restored process that must stay as criu and the kernel made them."""
 
     start: int
     size: int
 
 
-Layout = tuple[list[Vma], list[Kept]]
+ProcessLayout = tuple[list[Vma], list[PreservedRange]]
 
 
 def private_ranges(mappings: Sequence[Vma]) -> Ranges:
     """The addresses whose pages we carry."""
-    return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.carried])
+    return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.is_stored])
 
 
 class ProcessSink:
@@ -176,7 +176,7 @@ class ProcessSink:
     :param kept: areas to leave alone: each thread's rseq area, which the kernel writes.
     """
 
-    def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[Kept] = ()) -> None:
+    def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[PreservedRange] = ()) -> None:
         self._memory = ProcessMemory(pid, writable=True)
         self.mappings = list(mappings)
         self._starts = [v.start for v in self.mappings]
@@ -188,14 +188,14 @@ class ProcessSink:
 
     def write(self, pieces: Sequence[Piece]) -> None:
         if self._kept:
-            pieces = [part for start, data in pieces for part in self._around(start, data)]
+            pieces = [part for start, data in pieces for part in self._without_preserved(start, data)]
         try:
             self._memory.write(pieces)
         except UnwritableError as failed:
             why = "no such mapping" if failed.error.errno == errno.EIO else failed.error.strerror
-            raise PourFailedError(pid=self._memory.pid, address=failed.address, why=why) from failed
+            raise PageWriteFailedError(pid=self._memory.pid, address=failed.address, why=why) from failed
 
-    def _around(self, start: int, data: Buffer) -> Iterator[Piece]:
+    def _without_preserved(self, start: int, data: Buffer) -> Iterator[Piece]:
         """The piece without the bytes that are kept."""
         at, end = start, start + len(data)
         index = bisect_right(self._kept_ends, start)

@@ -93,7 +93,7 @@ class Ranges:
         """Every aligned block that it touches; `block` is a power of two."""
         return Ranges.between(self.starts & -block, self.ends + block - 1 & -block)
 
-    def cut(self, block: int) -> Iterator[tuple[int, int]]:
+    def split_at(self, block: int) -> Iterator[tuple[int, int]]:
         """Its (start, end), cut at every multiple of `block`."""
         for start, end in self:
             while start < end:
@@ -102,7 +102,7 @@ class Ranges:
                 start = stop
 
 
-class Growing:
+class RangeAccumulator:
     """A set of addresses that is often added to and seldom read."""
 
     def __init__(self, first: Ranges | None = None) -> None:

@@ -18,11 +18,11 @@ from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.records import FileRecord, directories
-from cw_snapshot.snapshot.files.take.required_paths import Place
+from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.kernel_files import cgroup_files, open_files
-from cw_snapshot.snapshot.memory.families import Family
+from cw_snapshot.snapshot.memory.families import ForkFamily
 from cw_snapshot.snapshot.metadata import platform_info, privileges
 from cw_snapshot.snapshot.output import log_pipe
 
@@ -30,29 +30,29 @@ SCHEMA = "cw-snapshot/tree/1"
 CONTAINER_SCHEMA = "cw-snapshot/tree/2"
 """The same with `container`. Releases that would restore such a tree on the host don't know it."""
 BEGAN = "CW_JOB_BEGAN"
-"""Environment variable of a restored job's cw-init. It holds :attr:`RootFacts.began`, which /proc no longer
-shows."""
+"""Environment variable of a restored job's cw-init. It holds :attr:`RootProcessInfo.began`, which /proc no
+longer shows."""
 
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """include/net/tcp_states.h."""
 
 
-def process(member: Member) -> dict[str, Any]:
+def process_metadata(member: TreeProcess) -> dict[str, Any]:
     """Facts about a living process that are not in criu's images. Slow, so call it before the stop."""
     base = Path(f"/proc/{member.pid}")
     status = procfs.status(member.pid)
     return {
         "pid": member.ns_pid,
         "comm": procfs.read_stat(member.pid).comm,
-        "cmdline": words(base / "cmdline"),
-        "environment": words(base / "environ"),
+        "cmdline": read_proc_strings(base / "cmdline"),
+        "environment": read_proc_strings(base / "environ"),
         "uid": int(status["Uid"].split()[0]),
         "threads": int(status["Threads"]),
         "rss_bytes": int(status.get("VmRSS", "0 kB").split()[0]) * 1024,
     }
 
 
-def imaged_process(folder: Path, task: images.ImagedTask) -> dict[str, Any]:
+def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[str, Any]:
     """Facts from criu's images about a process that started after we inspected the others."""
     facts: dict[str, Any] = {"pid": task.ns_pid}
     if images.has_memory(folder, task.ns_pid):
@@ -64,7 +64,7 @@ def imaged_process(folder: Path, task: images.ImagedTask) -> dict[str, Any]:
     return facts
 
 
-def words(path: Path) -> list[str]:
+def read_proc_strings(path: Path) -> list[str]:
     """The NUL-separated words of a file in /proc; none if the process has exited."""
     try:
         return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
@@ -73,7 +73,7 @@ def words(path: Path) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class RootFacts:
+class RootProcessInfo:
     """Facts about the root of a tree."""
 
     shell_job: bool
@@ -84,7 +84,7 @@ class RootFacts:
     """When the job's first incarnation started, in seconds since 1970."""
     uid: int
     tmpdir: str
-    cgroups: cgroup_files.Groups = cgroup_files.Groups()  # noqa: RUF009 (frozen)
+    cgroups: cgroup_files.CgroupView = cgroup_files.CgroupView()  # noqa: RUF009 (frozen)
     """In case it ends right after the pause."""
     given: tuple[str, ...] = ()
     """The standard streams that root has opened for it."""
@@ -92,7 +92,7 @@ class RootFacts:
     """:attr:`stdio` has its path in place of its pipe."""
 
 
-def root_facts(root: Member) -> RootFacts:
+def root_process_info(root: TreeProcess) -> RootProcessInfo:
     stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
     if log := log_pipe.of_root(root.pid):
         stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
@@ -108,17 +108,17 @@ def root_facts(root: Member) -> RootFacts:
         stdio, _init_line(stat.ppid), _variable(stat.ppid, access_modes.GIVEN_VARIABLE)
     )
     cgroups = cgroup_files.of_processes([root.pid])
-    return RootFacts(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
+    return RootProcessInfo(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
-    """What a restored job's cw-init keeps for :func:`root_facts`."""
+    """What a restored job's cw-init keeps for :func:`root_process_info`."""
     return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
 
 
 def _init_line(pid: int) -> list[str] | None:
     """The command line of a cw-init; None for another process."""
-    line = words(procfs.PROC / str(pid) / "cmdline")
+    line = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
     with suppress(procfs.ProcessGoneError):
         if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
             return line
@@ -126,7 +126,7 @@ def _init_line(pid: int) -> list[str] | None:
 
 
 def _variable(pid: int, name: str) -> str:
-    pairs = (word.partition("=") for word in words(procfs.PROC / str(pid) / "environ"))
+    pairs = (word.partition("=") for word in read_proc_strings(procfs.PROC / str(pid) / "environ"))
     return next((value for key, _, value in pairs if key == name), "")
 
 
@@ -136,14 +136,14 @@ def metadata(
     criu: Criu,
     processes: Sequence[Mapping[str, Any]],
     files: Sequence[FileRecord],
-    places: Iterable[Place],
-    root: RootFacts,
-    families: Sequence[Family],
+    places: Iterable[RequiredPath],
+    root: RootProcessInfo,
+    families: Sequence[ForkFamily],
 ) -> dict[str, Any]:
     """The metadata of a tree's manifest.
 
     :param folder: criu's images.
-    :param processes: what :func:`process` found, for members that are still in the tree.
+    :param processes: what :func:`process_metadata` found, for members that are still in the tree.
     :param families: members' pages that are stored with their family.
     """
     tasks = {t.ns_pid: t for t in images.tasks(folder)}
@@ -155,15 +155,15 @@ def metadata(
     }
     return {
         "schema": SCHEMA,
-        "platform": platform_info.facts(criu),
+        "platform": platform_info.describe_machine(criu),
         "root": tree.root.ns_pid,
-        "uids": privileges.imaged_uids(folder),
+        "uids": privileges.uids_in_images(folder),
         "began": max(0, int(root.began)),
         "shell_job": root.shell_job,
         "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],
         "processes": [
             {
-                **(known.get(m.ns_pid) or imaged_process(folder, tasks[m.ns_pid])),
+                **(known.get(m.ns_pid) or process_metadata_from_images(folder, tasks[m.ns_pid])),
                 "parent": tasks[m.ns_pid].parent,
                 "zombie": m.zombie,
                 "family_bytes": shared.get(m.ns_pid, 0),
@@ -171,14 +171,14 @@ def metadata(
             for m in tree.members
         ],
         "files": [f.to_json() for f in files],
-        locked_files.KEY: locked_files.imaged(folder, files),
+        locked_files.KEY: locked_files.locked_paths(folder, files),
         "directories": directories(folder),
         "places": [p.to_json() for p in places],
         "sockets": sockets(folder),
         "stdio": dict(root.stdio),
         access_modes.GIVEN: list(root.given),
-        access_modes.KEY: access_modes.of_others(folder),
-        **open_files.to_metadata(open_files.of_images(folder, root.cgroups, [m.pid for m in tree.living])),
+        access_modes.KEY: access_modes.of_non_regular_files(folder),
+        **open_files.to_metadata(open_files.from_images(folder, root.cgroups, [m.pid for m in tree.living])),
     }
 
 

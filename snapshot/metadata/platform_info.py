@@ -79,7 +79,7 @@ def instructions_in(cpuinfo: str) -> frozenset[str]:
     return frozenset()
 
 
-def facts(criu: Criu) -> dict[str, Any]:
+def describe_machine(criu: Criu) -> dict[str, Any]:
     """What goes into a snapshot about the machine it was made on."""
     return {
         "node": platform.node(),
@@ -87,7 +87,7 @@ def facts(criu: Criu) -> dict[str, Any]:
         "machine": platform.machine(),
         "instructions": sorted(cpu_instructions()),
         "criu": criu.version_text,
-        **({"container": namespaces.root_identity()} if namespaces.inside() else {}),
+        **({"container": namespaces.root_identity()} if namespaces.running_in_container() else {}),
         **(
             {"page_size": str(procfs.PAGE_SIZE), "sve_bits": str(architecture.sve_bits())}
             if architecture.ARM
@@ -97,11 +97,11 @@ def facts(criu: Criu) -> dict[str, Any]:
 
 
 def page_size(then: Mapping[str, Any]) -> str:
-    """The page size in :func:`facts`, in bytes. x86_64 has only one and does not record it."""
+    """The page size in :func:`describe_machine`, in bytes. x86_64 has only one and does not record it."""
     return str(then.get("page_size", 4096))
 
 
-def about_seccomp() -> Iterator[Finding]:
+def check_seccomp() -> Iterator[Finding]:
     """A tracer that has a seccomp filter, even one that allows everything, may not suspend the filters of
     others (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours."""
     mode = procfs.status(os.getpid()).get("Seccomp", "0")
@@ -116,7 +116,7 @@ def about_seccomp() -> Iterator[Finding]:
         )
 
 
-def _about_clocks() -> Iterator[Finding]:
+def _check_clocks() -> Iterator[Finding]:
     """criu restores into a new time namespace, whose offsets need CAP_SYS_TIME (time_namespaces(7))."""
     status = procfs.status(os.getpid())
     of_criu = int(status["CapBnd"], 16) | int(status["CapInh"], 16)  # after root's execve: capabilities(7)
@@ -130,19 +130,22 @@ def _about_clocks() -> Iterator[Finding]:
         )
 
 
-def _about_container(then: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_container(then: Mapping[str, Any]) -> Iterator[Finding]:
     # Older snapshots don't say. A sandbox on this very root folder had no files of its own.
-    if then.get("container") not in (None, namespaces.root_identity()) and not namespaces.inside():
+    if (
+        then.get("container") not in (None, namespaces.root_identity())
+        and not namespaces.running_in_container()
+    ):
         yield Finding(
             "container",
             Severity.REFUSAL,
             "the job ran in a container; here it would get the host's files and none of its limits",
             f"taken in {then.get('node', 'a container')}",
-            f"restore it inside a container of the same image, with {namespaces.NEEDS}",
+            f"restore it inside a container of the same image, with {namespaces.REQUIRED_PRIVILEGES}",
         )
 
 
-def _about_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
     def refusal(code: str, what: str, evidence: str = "") -> Finding:
         return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
 
@@ -163,9 +166,9 @@ def _about_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
         yield refusal("cpu-features", what, "paca")
 
 
-def differences(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
+def check_compatibility(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
     """Why a snapshot made on another machine can't, or may not, run here."""
-    found = [*_about_container(then), *_about_clocks(), *_about_processor(then)]
+    found = [*_check_container(then), *_check_clocks(), *_check_processor(then)]
     made_by = tuple(int(part) for part in then["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.

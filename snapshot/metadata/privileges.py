@@ -49,7 +49,7 @@ def uids_of(metadata: Mapping[str, Any]) -> list[int]:
     return sorted({*metadata.get("uids", ()), *(p["uid"] for p in metadata["processes"] if "uid" in p)})
 
 
-def imaged_uids(folder: Path) -> list[int]:
+def uids_in_images(folder: Path) -> list[int]:
     """The real, effective, saved and file system uids of all threads in criu's images."""
     return sorted({uid for creds in _credentials(folder) for uid in _uids(creds)})
 
@@ -65,12 +65,12 @@ def _uids(creds: Any) -> tuple[int, ...]:
     return creds.uid, creds.euid, creds.suid, creds.fsuid
 
 
-def _of_tasks(uids: Iterable[int], owner: int) -> list[str]:
+def _needed_by_tasks(uids: Iterable[int], owner: int) -> list[str]:
     """A line for each uid that needs consent."""
     return [f"a process runs as uid {uid}" for uid in uids if owner not in (0, uid)]
 
 
-def of_files(made: Iterable[FileRecord], owner: int) -> list[str]:
+def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
     """A line for each regular file that root may create only with consent."""
     lines = []
     for record in made:
@@ -81,20 +81,20 @@ def of_files(made: Iterable[FileRecord], owner: int) -> list[str]:
     return lines
 
 
-def of_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
+def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
     """A line foreverything in the metadata that needs consent.
 
     :param made: the regular files that the restore would create.
     """
-    return [*_of_tasks(uids_of(metadata), owner), *of_files(made, owner)]
+    return [*_needed_by_tasks(uids_of(metadata), owner), *needed_by_files(made, owner)]
 
 
-def of_images(folder: Path, owner: int) -> list[str]:
+def needed_by_images(folder: Path, owner: int) -> list[str]:
     """The same check on criu's images, which are authoritative whatever the metadata says."""
     lines = []
     for creds in _credentials(folder) if owner else ():
         permitted = sum(word << 32 * index for index, word in enumerate(creds.cap_prm))
-        lines += _of_tasks(_uids(creds), owner)
+        lines += _needed_by_tasks(_uids(creds), owner)
         if permitted & ~_HARMLESS:
             lines.append(f"a process has the capabilities {permitted:#x}")
     for path in folder.glob("ghost-file-*.img"):
@@ -107,5 +107,5 @@ def of_images(folder: Path, owner: int) -> list[str]:
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
     """For a take: what its restore will need consent for."""
     what = "the job has more rights than its owner, or other users' files: a restore may need consent"
-    lines = [*of_images(folder, owner), *of_files(carried, owner)]
+    lines = [*needed_by_images(folder, owner), *needed_by_files(carried, owner)]
     return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

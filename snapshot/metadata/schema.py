@@ -15,11 +15,11 @@ from typing import Any
 from cw_snapshot.snapshot.containers.stdio import NULL
 from cw_snapshot.snapshot.descriptors import locks
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.take.required_paths import Need
+from cw_snapshot.snapshot.files.take.required_paths import PathKind
 from cw_snapshot.snapshot.kernel_files.cgroup_files import TOP
-from cw_snapshot.snapshot.kernel_files.open_files import Kind
+from cw_snapshot.snapshot.kernel_files.open_files import KernelFileKind
 from cw_snapshot.snapshot.metadata.describe import CONTAINER_SCHEMA, SCHEMA
-from cw_snapshot.snapshot.tuning.records import MOST_CPUS, MOST_NODES
+from cw_snapshot.snapshot.tuning.records import MAX_CPUS, MAX_NUMA_NODES
 
 _LARGEST = (1 << 63) - 1
 _NANOSECONDS = 10**9
@@ -64,22 +64,22 @@ def _flag(found: object) -> bool:
     return isinstance(found, bool)
 
 
-def _like(pattern: str) -> Leaf:
+def _matches(pattern: str) -> Validator:
     return lambda found: isinstance(found, str) and re.fullmatch(pattern, found, re.ASCII) is not None
 
 
-Leaf = Callable[[object], bool]
-Shape = Leaf | list["Shape"] | dict[str, "Shape"]
+Validator = Callable[[object], bool]
+Shape = Validator | list["Shape"] | dict[str, "Shape"]
 """The shape of a value: a predicate, a list of such values, or an object with these names. A name that ends
 with `?` may be missing, and `*` stands for any."""
 
-_LEAVES: dict[str, Leaf] = {"int": _integer, "str": _text, "bool": _flag}
+_VALIDATORS: dict[str, Validator] = {"int": _integer, "str": _text, "bool": _flag}
 _FILE: dict[str, Shape] = {
-    f.name + "?" * (f.default is not MISSING): _LEAVES[str(f.type)] for f in fields(FileRecord)
+    f.name + "?" * (f.default is not MISSING): _VALIDATORS[str(f.type)] for f in fields(FileRecord)
 }
 _PLACE: dict[str, Shape] = {
     "path": _path,
-    "need": lambda found: found in list(Need),
+    "need": lambda found: found in list(PathKind),
     "made": _flag,
     **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
 }
@@ -91,8 +91,8 @@ _LOCK: dict[str, Shape] = {
 }
 _FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
 
-_CPUS: Shape = [lambda found: type(found) is int and 0 <= found < MOST_CPUS]
-_NODES: Shape = [lambda found: type(found) is int and 0 <= found < MOST_NODES]
+_CPUS: Shape = [lambda found: type(found) is int and 0 <= found < MAX_CPUS]
+_NODES: Shape = [lambda found: type(found) is int and 0 <= found < MAX_NUMA_NODES]
 _POLICY: Shape = {"mode": _short, "nodes": _NODES}
 _THREADS: Shape = {
     "tids": [_id],
@@ -109,7 +109,7 @@ _TREE: Shape = {
     "platform": {
         "machine": _text,
         "kernel": _text,
-        "criu": _like(r"\d{1,9}(\.\d{1,9})*"),
+        "criu": _matches(r"\d{1,9}(\.\d{1,9})*"),
         "instructions": [_text],
         "*": _text,
     },
@@ -138,9 +138,9 @@ _TREE: Shape = {
         "special_files?": [{"path": _path, "mode": _id}],
         "deleted_in?": [_text],
         "filled_fifos?": [_path],
-        "abstract_names?": [_like(r"\d:00([0-9a-f]{2}){0,107}")],
+        "abstract_names?": [_matches(r"\d:00([0-9a-f]{2}){0,107}")],
         "interfaces?": [_text],
-        "dual_stack?": [_like(r"(tcp|udp):\d{1,5}")],
+        "dual_stack?": [_matches(r"(tcp|udp):\d{1,5}")],
         "huge_pages?": [{"exponent": lambda found: found in range(64) and _number(found), "bytes": _number}],
         "*": lambda _: True,
     },
@@ -164,7 +164,7 @@ _TREE: Shape = {
     "kernel_files?": [
         {
             "path": _text,
-            "kind": lambda found: found in list(Kind),
+            "kind": lambda found: found in list(KernelFileKind),
             **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?", "denied?"), _flag),
             "group?": {
                 "version": lambda found: found in (1, 2),
@@ -193,7 +193,7 @@ _TREE: Shape = {
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class MetadataProblem:
     """Why this version can't use a tree's metadata."""
 
     what: str
@@ -201,33 +201,33 @@ class Fault:
     """It has a name that this version does not know; a newer one may."""
 
 
-def fault_in(metadata: Mapping[str, Any]) -> Fault | None:
+def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
     """What is wrong with a tree's metadata, if anything is. Its schema must be known already."""
-    if fault := _fault(dict(metadata), _TREE, "its tree"):
+    if fault := _check_shape(dict(metadata), _TREE, "its tree"):
         return fault
     if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):
-        return Fault("its tree's schema and container contradict each other")
+        return MetadataProblem("its tree's schema and container contradict each other")
     if not metadata["processes"]:
-        return Fault("its tree has no processes")
+        return MetadataProblem("its tree has no processes")
     return None
 
 
-def _fault(found: object, shape: Shape, where: str) -> Fault | None:
+def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | None:
     if isinstance(shape, list):
         if not isinstance(found, list):
-            return Fault(f"{where} is no list")
-        faults = (_fault(value, shape[0], f"{where}[{at}]") for at, value in enumerate(found))
+            return MetadataProblem(f"{where} is no list")
+        faults = (_check_shape(value, shape[0], f"{where}[{at}]") for at, value in enumerate(found))
         return next(filter(None, faults), None)
     if not isinstance(shape, dict):
-        return None if shape(found) else Fault(f"{where} can't be {str(found)[:40]!r}")
+        return None if shape(found) else MetadataProblem(f"{where} can't be {str(found)[:40]!r}")
     if not isinstance(found, dict):
-        return Fault(f"{where} is no object")
+        return MetadataProblem(f"{where} is no object")
     if missing := [name for name in shape if name[-1] not in "?*" and name not in found]:
-        return Fault(f"{where} has no {missing[0]}")
+        return MetadataProblem(f"{where} has no {missing[0]}")
     for name, value in found.items():
         known = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
         if known is None:
-            return Fault(f"{where}.{name[:40]}", unknown=True)
-        if fault := _fault(value, known, f"{where}.{name}"):
+            return MetadataProblem(f"{where}.{name[:40]}", unknown=True)
+        if fault := _check_shape(value, known, f"{where}.{name}"):
             return fault
     return None

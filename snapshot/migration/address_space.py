@@ -16,13 +16,13 @@ import numpy.typing as npt
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
-from cw_snapshot.snapshot.memory.families import Numbers
+from cw_snapshot.snapshot.memory.families import UInt64Array
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
-from cw_snapshot.snapshot.migration.batches import MOST_PAGES, page_room, seal_pages
-from cw_snapshot.snapshot.migration.sender import Pack
+from cw_snapshot.snapshot.migration.batches import MAX_PAGES, finish_page_batch, page_area
+from cw_snapshot.snapshot.migration.sender import BatchPacker
 
 _MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
-_KERNEL_S_OWN = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
+_KERNEL_MAPPINGS = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
 
 _readv = ctypes.CDLL(None).process_vm_readv
 _readv.argtypes = (ctypes.c_int, *2 * (ctypes.c_void_p, ctypes.c_ulong), ctypes.c_ulong)
@@ -30,7 +30,7 @@ _readv.restype = ctypes.c_ssize_t
 
 
 @dataclass(slots=True)
-class Layout:
+class AddressSpace:
     """The mappings of a process."""
 
     flags: dict[tuple[int, int], str] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class Layout:
     executable: Runs = field(default_factory=list)
 
     @classmethod
-    def read(cls, pid: int) -> Layout:
+    def read(cls, pid: int) -> AddressSpace:
         """Read /proc/PID/smaps, but only two of each mapping's lines.
 
         :raises ProcessGoneError: it has exited.
@@ -56,7 +56,7 @@ class Layout:
             assert head is not None, "proc(5)"
             flags, _, block = following.partition("\n")
             start, end, perms, name = int(head[1], 16), int(head[2], 16), head[3], head[5]
-            if perms[3] == "p" and not name.startswith(_KERNEL_S_OWN):
+            if perms[3] == "p" and not name.startswith(_KERNEL_MAPPINGS):
                 layout.flags[start, end] = flags.strip()
                 if head[4] == "0":
                     layout.anonymous.append((start, end - start))
@@ -75,7 +75,7 @@ class Layout:
         return found
 
 
-def within(addresses: Numbers, runs: Runs) -> npt.NDArray[np.bool_]:
+def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
     """Which addresses lie in the runs."""
     edges = np.array(runs, np.uint64).reshape(-1, 2).cumsum(axis=1).ravel()
     inside: npt.NDArray[np.bool_] = np.searchsorted(edges, addresses, side="right") % 2 == 1
@@ -90,24 +90,24 @@ class PageSet:
     """Where to read them."""
     ns_pid: int
     """Whose they are."""
-    addresses: Numbers
+    addresses: UInt64Array
     exclusive: bool = False
     """No other process shares them, so the faster call, which would unshare them, may read them (see
     :mod:`..kernel.vm_io`)."""
-    zeros: list[Numbers] | None = None
+    zeros: list[UInt64Array] | None = None
     """If the destination has zeros there already: collects the pages of zeros, which are not sent."""
 
     @property
     def bytes(self) -> int:
         return len(self.addresses) * PAGE_SIZE
 
-    def parcels(self, count: Callable[[int, int], None]) -> Iterator[Pack]:
+    def batches(self, count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
         """:param count: called by each parcel with the bytes that it read, and those that it holds."""
-        for at in range(0, len(self.addresses), MOST_PAGES):
-            yield partial(self._pack, self.addresses[at : at + MOST_PAGES], count)
+        for at in range(0, len(self.addresses), MAX_PAGES):
+            yield partial(self._pack, self.addresses[at : at + MAX_PAGES], count)
 
-    def _pack(self, addresses: Numbers, count: Callable[[int, int], None], buffer: memoryview) -> int:
-        room, runs = page_room(buffer, len(addresses)), runs_of(addresses)
+    def _pack(self, addresses: UInt64Array, count: Callable[[int, int], None], buffer: memoryview) -> int:
+        room, runs = page_area(buffer, len(addresses)), runs_of(addresses)
         self._read(runs, room)
         if self.zeros is not None:
             pages = np.frombuffer(room, np.uint64).reshape(len(addresses), -1)
@@ -118,7 +118,7 @@ class PageSet:
                 addresses = addresses[used]
                 pages[: len(addresses)], runs = pages[used], runs_of(addresses)
         count(len(room), len(addresses) * PAGE_SIZE)
-        return seal_pages(buffer, self.ns_pid, runs)
+        return finish_page_batch(buffer, self.ns_pid, runs)
 
     def _read(self, runs: Runs, room: memoryview) -> None:
         if self.exclusive:

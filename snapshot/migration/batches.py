@@ -19,17 +19,17 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece
-from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES, Pack
+from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 VERSION = 1
 _HEAD = struct.Struct("<BB6xQQ")
 """Version, kind, and two numbers: pid and count of runs for pages, size and offset for a message."""
 _RUN = struct.Struct("<QQ")
 _LENGTH = struct.Struct("<Q")
-MOST_PAGES = (PARCEL_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
+MAX_PAGES = (BATCH_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
 
 
-class ParcelDamagedError(CwError):
+class BatchDamagedError(CwError):
     """The destination can't read what the source sent ({why}); the job keeps running where it was.
 
     Fix: install the same version of cw-snapshot on both nodes.
@@ -39,7 +39,7 @@ class ParcelDamagedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Kind(IntEnum):
+class BatchKind(IntEnum):
     """What a parcel holds. Each kind of message is sent at most once, in this order."""
 
     PAGES = 0
@@ -53,23 +53,23 @@ class Kind(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Pages:
+class PageBatch:
     ns_pid: int
     pieces: list[Piece]
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class ControlMessage:
     """A JSON document, and the bytes that it describes."""
 
-    kind: Kind
+    kind: BatchKind
     document: Any
     parts: Sequence[Buffer] = ()
 
-    def parcels(self) -> Iterator[Pack]:
+    def batches(self) -> Iterator[BatchPacker]:
         text = json.dumps([self.document, [len(part) for part in self.parts]]).encode()
         views = [memoryview(part) for part in (_LENGTH.pack(len(text)), text, *self.parts)]
-        size, room = sum(map(len, views)), PARCEL_BYTES - _HEAD.size
+        size, room = sum(map(len, views)), BATCH_BYTES - _HEAD.size
         batch, offset, left = list[memoryview](), 0, room
         for view in views:
             at = 0
@@ -89,14 +89,14 @@ class Message:
         return at
 
 
-def page_room(buffer: memoryview, count: int) -> memoryview:
+def page_area(buffer: memoryview, count: int) -> memoryview:
     """Where the content of `count` pages goes in a parcel."""
     return buffer[_HEAD.size : _HEAD.size + count * PAGE_SIZE]
 
 
-def seal_pages(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
-    """Finish a parcel whose :func:`page_room` is filled. Returns its length."""
-    _HEAD.pack_into(buffer, 0, VERSION, Kind.PAGES, ns_pid, len(runs))
+def finish_page_batch(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
+    """Finish a parcel whose :func:`page_area` is filled. Returns its length."""
+    _HEAD.pack_into(buffer, 0, VERSION, BatchKind.PAGES, ns_pid, len(runs))
     at, table = _HEAD.size + sum(size for _, size in runs), pack_runs(runs)
     buffer[at : at + len(table)] = table
     return at + len(table)
@@ -116,14 +116,14 @@ def _split(data: memoryview, sizes: Sequence[int]) -> list[memoryview]:
     return [data[begin:end] for begin, end in pairwise([0, *accumulate(sizes)])]
 
 
-class Unpacker:
+class BatchDecoder:
     """Reads parcels in any order, from any thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._begun: dict[Kind, tuple[memoryview, int]] = {}
+        self._begun: dict[BatchKind, tuple[memoryview, int]] = {}
 
-    def unpack(self, parcel: memoryview) -> Pages | Message | None:
+    def unpack(self, parcel: memoryview) -> PageBatch | ControlMessage | None:
         """Pages, which point into the parcel, or the message that it completes.
 
         :raises ParcelDamagedError: it is not a parcel of this version.
@@ -132,13 +132,13 @@ class Unpacker:
             version, kind, first, second = _HEAD.unpack_from(parcel)
             if version != VERSION:
                 raise ValueError(f"its format is {version}, not {VERSION}")
-            if kind == Kind.PAGES:
+            if kind == BatchKind.PAGES:
                 return _pages(first, second, parcel[_HEAD.size :])
-            return self._message(Kind(kind), first, second, parcel[_HEAD.size :])
+            return self._message(BatchKind(kind), first, second, parcel[_HEAD.size :])
         except (struct.error, ValueError, TypeError, OverflowError, OSError) as error:
-            raise ParcelDamagedError(why=error) from error
+            raise BatchDamagedError(why=error) from error
 
-    def _message(self, kind: Kind, size: int, offset: int, body: memoryview) -> Message | None:
+    def _message(self, kind: BatchKind, size: int, offset: int, body: memoryview) -> ControlMessage | None:
         with self._lock:
             if kind not in self._begun:
                 self._begun[kind] = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE)), size
@@ -149,12 +149,12 @@ class Unpacker:
                 return None
         end = _LENGTH.size + _LENGTH.unpack_from(whole)[0]
         document, sizes = json.loads(bytes(whole[_LENGTH.size : end]))
-        return Message(kind, document, _split(whole[end:], sizes))
+        return ControlMessage(kind, document, _split(whole[end:], sizes))
 
 
-def _pages(ns_pid: int, count: int, body: memoryview) -> Pages:
+def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
     if (table := len(body) - count * _RUN.size) < 0:
         raise ValueError("it is too short")
     runs = unpack_runs(body[table:])
     contents = _split(body[:table], [size for _, size in runs])
-    return Pages(ns_pid, [(start, data) for (start, _), data in zip(runs, contents, strict=True)])
+    return PageBatch(ns_pid, [(start, data) for (start, _), data in zip(runs, contents, strict=True)])

@@ -21,26 +21,26 @@ import numpy.typing as npt
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, addresses_of, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
-from cw_snapshot.snapshot.memory.families import LEAST_PAGES, Numbers, common, locate
+from cw_snapshot.snapshot.memory.families import MIN_SHARED_PAGES, UInt64Array, read_frames, shared_pages
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
-from cw_snapshot.snapshot.migration.address_space import Layout, PageSet, within
-from cw_snapshot.snapshot.migration.batches import Kind, Message, pack_runs
+from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, within
+from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage, pack_runs
 
 _SAMPLES = 2048
 """Pages per process."""
 
 
 @dataclass(slots=True)
-class Round:
+class CopyRound:
     """What to send in the pre-copy, or in the pause."""
 
     pages: list[PageSet] = field(default_factory=list)
     code: list[PageSet] = field(default_factory=list)
     """To be read after the dump: criu patches system calls into the job's code for a moment
     (compel/src/lib/infect.c, compel_execute_syscall)."""
-    shares: list[tuple[int, int, Numbers]] = field(default_factory=list)
+    shares: list[tuple[int, int, UInt64Array]] = field(default_factory=list)
     """A process, its ancestor, and the pages that it takes from the ancestor's pre-copy; parents first."""
     runs: dict[int, Runs] = field(default_factory=dict)
     """All pages of each process."""
@@ -49,11 +49,11 @@ class Round:
     def bytes(self) -> int:
         return sum(pages.bytes for pages in (*self.pages, *self.code))
 
-    def runs_message(self) -> Message:
-        return Message(Kind.RUNS, [*self.runs], [pack_runs(runs) for runs in self.runs.values()])
+    def runs_message(self) -> ControlMessage:
+        return ControlMessage(BatchKind.RUNS, [*self.runs], [pack_runs(runs) for runs in self.runs.values()])
 
 
-class Baseline:
+class PreCopyBaseline:
     """The shadows of a pre-copy. Its methods raise ShadowDiedError if one that they need is gone.
 
     :param shadows: our pid of each process's shadow, by the process's pid in its own namespace.
@@ -61,7 +61,7 @@ class Baseline:
 
     def __init__(self, shadows: Mapping[int, int]) -> None:
         self._shadows = shadows
-        self._zeros: dict[int, list[Numbers]] = defaultdict(list)
+        self._zeros: dict[int, list[UInt64Array]] = defaultdict(list)
         self._pagemaps: dict[int, Pagemap] = {}
         """Kept open: they refer to the shadows even if their pids are reused."""
 
@@ -69,22 +69,22 @@ class Baseline:
         while self._pagemaps:
             self._pagemaps.popitem()[1].close()
 
-    def everything(self, parents: Mapping[int, int]) -> Round:
+    def pre_copy_round(self, parents: Mapping[int, int]) -> CopyRound:
         """The pre-copy.
 
         :param parents: the parent of each process, parents first.
         """
-        found, layouts, runs = Round(), {}, {}
+        found, layouts, runs = CopyRound(), {}, {}
         for ns_pid in (pid for pid in parents if pid in self._shadows):
             with _needing_shadow(ns_pid):
                 pagemap = self._pagemaps[ns_pid] = Pagemap(self._shadows[ns_pid])
-                layouts[ns_pid] = Layout.read(self._shadows[ns_pid])
+                layouts[ns_pid] = AddressSpace.read(self._shadows[ns_pid])
                 runs[ns_pid] = layouts[ns_pid].private_pages(pagemap, hugetlb=False)
-        located = locate(runs, self._frames)
+        located = read_frames(runs, self._frames)
         for ns_pid, layout in layouts.items():
             shadow, parent, own = self._shadows[ns_pid], parents[ns_pid], addresses_of(runs[ns_pid])
             if parent in located:
-                same, _ = common(located[ns_pid], located[parent])
+                same, _ = shared_pages(located[ns_pid], located[parent])
                 own = own[~_share(found, ns_pid, parent, own, same)]
             anonymous = within(own, layout.anonymous)
             found.pages.append(PageSet(shadow, ns_pid, own[anonymous], zeros=self._zeros[ns_pid]))
@@ -95,7 +95,7 @@ class Baseline:
         """Whether the pre-copy knows every pid of the tree."""
         return all(member.ns_pid in self._pagemaps for member in tree.living)
 
-    def add_changes(self, found: Round, tree: Tree, member: Member, layout: Layout) -> None:
+    def add_changes(self, found: CopyRound, tree: Tree, member: TreeProcess, layout: AddressSpace) -> None:
         """Add what the destination lacks of one process.
 
         :raises ProcessGoneError: it has exited.
@@ -109,20 +109,22 @@ class Baseline:
         if huge := [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]:
             frames[within(addresses, huge)] = np.iinfo(np.uint64).max
         if ns_pid in self._pagemaps:
-            changed = ~self._same(ns_pid, addresses, frames)
+            changed = ~self._unchanged(ns_pid, addresses, frames)
         else:  # such as a data loader's worker in a new epoch
             copied = {m.pid: m.ns_pid for m in tree.living if m.ns_pid in self._pagemaps}
             ancestor = next((copied[above] for above in procfs.ancestors(pid) if above in copied), 0)
             changed = np.ones(len(addresses), bool)
             if ancestor:
-                changed = ~_share(found, ns_pid, ancestor, addresses, self._same(ancestor, addresses, frames))
+                changed = ~_share(
+                    found, ns_pid, ancestor, addresses, self._unchanged(ancestor, addresses, frames)
+                )
         addresses, exclusive = addresses[changed], frames[changed] == 0
         code = within(addresses, layout.executable)
         found.code.append(PageSet(pid, ns_pid, addresses[code]))
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
-    def shares_message(self, found: Round, kind: Kind) -> Message:
+    def shares_message(self, found: CopyRound, kind: BatchKind) -> ControlMessage:
         """Call it once the pre-copy's pages are sent. Zeros that were left out need no sharing."""
         parts = []
         for ns_pid, ancestor, addresses in found.shares:
@@ -131,13 +133,13 @@ class Baseline:
             )
             self._zeros[ns_pid].append(addresses[zero])
             parts.append(pack_runs(runs_of(addresses[~zero])))
-        return Message(kind, [share[:2] for share in found.shares], parts)
+        return ControlMessage(kind, [share[:2] for share in found.shares], parts)
 
-    def _frames(self, ns_pid: int, runs: Runs) -> Numbers:
+    def _frames(self, ns_pid: int, runs: Runs) -> UInt64Array:
         with _needing_shadow(ns_pid):
             return self._pagemaps[ns_pid].frames(runs)
 
-    def _same(self, ns_pid: int, addresses: Numbers, frames: Numbers) -> npt.NDArray[np.bool_]:
+    def _unchanged(self, ns_pid: int, addresses: UInt64Array, frames: UInt64Array) -> npt.NDArray[np.bool_]:
         """One reading, since the job waits. A page that the kernel moves just now counts as changed."""
         with _needing_shadow(ns_pid):
             theirs = self._pagemaps[ns_pid].shared_frames(addresses)
@@ -154,22 +156,22 @@ def _needing_shadow(ns_pid: int) -> Iterator[None]:
 
 
 def _share(
-    found: Round, ns_pid: int, ancestor: int, addresses: Numbers, same: npt.NDArray[np.bool_]
+    found: CopyRound, ns_pid: int, ancestor: int, addresses: UInt64Array, same: npt.NDArray[np.bool_]
 ) -> npt.NDArray[np.bool_]:
     """Have the `same` pages taken from the ancestor, unless they are few. Returns which are."""
-    if np.count_nonzero(same) < LEAST_PAGES:
+    if np.count_nonzero(same) < MIN_SHARED_PAGES:
         return np.zeros_like(same)
     found.shares.append((ns_pid, ancestor, addresses[same]))
     return same
 
 
-def sample(tree: Tree, window: timedelta) -> int:
+def estimate_dirty_bytes(tree: Tree, window: timedelta) -> int:
     """Estimate how many bytes of a running tree change in a time, from the content of random pages. Pages
     that are rewritten with the same bytes go unnoticed."""
     before = []
     for member in tree.living:
         with suppress(ProcessGoneError, OSError), Pagemap(member.pid) as pagemap:
-            pages = addresses_of(Layout.read(member.pid).private_pages(pagemap))
+            pages = addresses_of(AddressSpace.read(member.pid).private_pages(pagemap))
             if chosen := pages[random.sample(range(len(pages)), min(len(pages), _SAMPLES))].tolist():
                 before.append((member.pid, len(pages) / len(chosen), chosen, [*_hashes(member.pid, chosen)]))
     time.sleep(window.total_seconds())

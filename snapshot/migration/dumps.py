@@ -13,18 +13,18 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.image_edits import repairs, skeleton
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import vm_flags
-from cw_snapshot.snapshot.memory.shadows.journal import Journal, State
+from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal, ShadowState
 from cw_snapshot.snapshot.metadata import describe
-from cw_snapshot.snapshot.migration.address_space import Layout
-from cw_snapshot.snapshot.migration.image_bundle import Cargo, read_images
-from cw_snapshot.snapshot.migration.paused_tree import Parked, stand_down
+from cw_snapshot.snapshot.migration.address_space import AddressSpace
+from cw_snapshot.snapshot.migration.image_bundle import ImageBundle, read_images
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.translation import real_addresses
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.take_errors import ShadowMakerFailedError
 
 
-class _Dump(NodeTake):
+class _MigrationDump(TreeTake):
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
         assert self._root_facts is not None
         told = describe.metadata(
@@ -45,35 +45,35 @@ class _Dump(NodeTake):
 
     def time_left(self) -> timedelta:
         """What is left of the pause."""
-        return self._left(self._limits.pause or self._limits.hold)
+        return self._time_left(self._limits.pause or self._limits.hold)
 
 
-class FirstDump(_Dump):
+class PreCopyDump(_MigrationDump):
     """An ordinary take up to `go`, except that it copies no memory: what no shadow has is sent later."""
 
     records: Sequence[FileRecord] = ()
-    """The tree's files, after :meth:`cargo`."""
+    """The tree's files, after :meth:`image_bundle`."""
     _drain_for = ""
 
     def _read_while_stopped(self) -> None:
         self._read_files()
 
-    def _copy_held(self, journal: Journal) -> None:
+    def _copy_without_shadow(self, journal: ShadowJournal) -> None:
         self.without_shadow += (
-            f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is State.FAILED
+            f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is ShadowState.FAILED
         )
 
     def keep_shadows(self) -> Mapping[int, int]:
         """Keep the shadows until :meth:`end`. Returns :attr:`ShadowPages.pids`."""
-        return self._keep().pids
+        return self._keep_shadows().pids
 
     def parents(self) -> dict[int, int]:
         return {task.ns_pid: task.parent for task in images.tasks(self._images)}
 
-    def cargo(self) -> Cargo:
+    def image_bundle(self) -> ImageBundle:
         """The skeleton by which the destination checks files and lays out memory. It is never restored."""
         assert self._root_facts is not None
-        carried = self._files.carry(self._images, self._root_facts, self.tree)
+        carried = self._files.capture(self._images, self._root_facts, self.tree)
         libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
         copies = {name: library.in_memory() for name, library in libraries.items()}
         self._files.complete(self._root_facts)
@@ -83,11 +83,13 @@ class FirstDump(_Dump):
             name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
         }
         copies |= {f"first/{name}": data for name, data in carried.items()}
-        return Cargo(self._describe(self.records) | self._files.metadata(), needed, copies)
+        return ImageBundle(self._describe(self.records) | self._files.metadata(), needed, copies)
 
 
-class LastDump(_Dump):
-    """A take without shadows. criu holds the tasks until :meth:`park`, so their pages cannot change."""
+class FinalDump(_MigrationDump):
+    """A take without shadows. criu holds the tasks until :meth:`detach_paused`, so their pages cannot
+    change.
+    """
 
     _drain_for = "move"
     _table = ""
@@ -101,42 +103,44 @@ class LastDump(_Dump):
         assert self._journal is not None and self._guard is not None
         self._on_frozen = on_frozen
         self.skeleton()
-        self._table = lock.move_table(self._name)
-        self._guard.lock_table(self._table)
-        lock.hold(self._table, self._images)  # criu removes its own lock once it is answered
+        self._table = lock.migration_table(self._name)
+        self._guard.record_lock_table(self._table)
+        lock.lock_for_migration(self._table, self._images)  # criu removes its own lock once it is answered
         self.drain.hand_over()
-        self._journal.make_shadows_of([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
+        self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
             raise ShadowMakerFailedError(evidence=["criu did not hold the tasks"])
-        skeleton.enter_anew(self._images, self._journal.entered_anew())
+        skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
 
-    def _frozen(self) -> None:
-        super()._frozen()
+    def _after_freeze(self) -> None:
+        super()._after_freeze()
         self._on_frozen()
 
     def _read_while_stopped(self) -> None:
-        """:meth:`cargo` does that."""
+        """:meth:`image_bundle` does that."""
 
-    def cargo(self, layouts: Mapping[int, Layout], first: FirstDump) -> tuple[Cargo, list[dict[str, Any]]]:
+    def image_bundle(
+        self, layouts: Mapping[int, AddressSpace], first: PreCopyDump
+    ) -> tuple[ImageBundle, list[dict[str, Any]]]:
         """The skeleton to restore, and its sockets as they are on the wire."""
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
             seen = self._foresight.get(ns_pid)
-            vm_flags.correct(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
+            vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
         self._read_files()
         self._files.is_own_folder = first._files.is_own_folder
-        carried = self._files.since(first.records, self._images, self._root_facts)
-        self.notes += repairs.at_leisure(self._images)
-        sockets = real_addresses.on_the_wire(self._images, self.tree.root.pid)
-        return Cargo(self._describe(self._files.records), read_images(self._images), carried), sockets
+        carried = self._files.capture_changes(first.records, self._images, self._root_facts)
+        self.notes += repairs.after_pause(self._images)
+        sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
+        return ImageBundle(self._describe(self._files.records), read_images(self._images), carried), sockets
 
-    def park(self) -> Parked:
+    def detach_paused(self) -> PausedTree:
         """Let criu finish. The tree stays stopped and silent."""
         self._running_session.release(self.time_left)
-        return Parked.of(self.tree, self.time_left(), table=self._table)
+        return PausedTree.of(self.tree, self.time_left(), table=self._table)
 
-    def hand_over(self) -> None:
-        stand_down(self.claim()[1])
+    def dismiss_guard(self) -> None:
+        dismiss_take_guard(self.claim()[1])
         self._stopped, self._table = False, ""
 
     def go(self) -> None:

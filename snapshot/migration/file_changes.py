@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.native import native_dir
 
-_ASIDE = ".cw-arriving"
+_DIVERTED_SUFFIX = ".cw-arriving"
 _SOCKET = ".cw-socket"
 
 
-class Made(NamedTuple):
+class CreatedPath(NamedTuple):
     """A file or folder that was created for the tree."""
 
     path: str
@@ -32,7 +32,7 @@ class Made(NamedTuple):
     """The present name, in the same folder, of the file that it replaced."""
 
 
-class DivertingCriu(Criu):
+class SocketDivertingCriu(Criu):
     """A criu that obeys :func:`divert_socket`."""
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
@@ -47,8 +47,8 @@ def divert_socket(path: str, owner: Credentials | None) -> None:
     """
 
     def make() -> None:
-        with hold(Path(path).parent) as folder:
-            os.mkdir(Path(path).name + _ASIDE, 0o700, dir_fd=folder.fd)
+        with open_path(Path(path).parent) as folder:
+            os.mkdir(Path(path).name + _DIVERTED_SUFFIX, 0o700, dir_fd=folder.fd)
 
     drop_sockets([path], owner)  # left by a move that was killed
     call_as(owner, make)
@@ -62,7 +62,7 @@ def publish_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
 def _publish(path: str) -> None:
     """If the folder has been closed to the owner since criu bound the socket, the job goes on without it."""
     lost = suppress(FileNotFoundError, PermissionError)
-    with lost, hold(Path(path).parent) as folder, hold(path + _ASIDE) as aside:
+    with lost, open_path(Path(path).parent) as folder, open_path(path + _DIVERTED_SUFFIX) as aside:
         os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
 
 
@@ -73,8 +73,8 @@ def drop_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
 
 
 def _drop(path: str) -> None:
-    with suppress(OSError), hold(Path(path).parent) as folder:
-        aside = Path(path).name + _ASIDE
+    with suppress(OSError), open_path(Path(path).parent) as folder:
+        aside = Path(path).name + _DIVERTED_SUFFIX
         for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
             for name in {_SOCKET, Path(path).name}.intersection(others):
                 if stat.S_ISSOCK(os.lstat(name, dir_fd=fd).st_mode):
@@ -84,18 +84,18 @@ def _drop(path: str) -> None:
         os.rmdir(aside, dir_fd=folder.fd)
 
 
-def keep(made: Iterable[Made]) -> None:
+def commit(made: Iterable[CreatedPath]) -> None:
     """Free replaced shared memory. Other replaced files stay beside the new ones, as after a restore."""
     for one in made:
         if one.aside and one.path.startswith("/dev/shm/"):
-            with suppress(OSError), hold(Path(one.path).parent) as folder:
+            with suppress(OSError), open_path(Path(one.path).parent) as folder:
                 os.unlink(one.aside, dir_fd=folder.fd)
 
 
-def undo(made: Sequence[Made]) -> None:
+def undo(made: Sequence[CreatedPath]) -> None:
     """Remove what is still ours, and put back what it replaced."""
     for one in sorted(made, reverse=True):  # folders after their content
-        with suppress(OSError), hold(Path(one.path).parent) as folder:
+        with suppress(OSError), open_path(Path(one.path).parent) as folder:
             path = folder.path / Path(one.path).name
             if (now := path.lstat()).st_ino != one.inode:
                 continue

@@ -8,33 +8,35 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.vm_io import Buffer
-from cw_snapshot.snapshot.migration.batches import Kind, Message
+from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
 
 _MAPPED_BYTES = 1 << 20
 """Larger images, which hold shared memory, are mapped instead of copied."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cargo:
+class ImageBundle:
     metadata: dict[str, Any]
     images: Mapping[str, Buffer]
     """By file name."""
-    carried: Mapping[str, CarriedBytes]
+    carried: Mapping[str, FileContents]
     """By stream name."""
 
-    def to_message(self, kind: Kind) -> Message:
+    def to_message(self, kind: BatchKind) -> ControlMessage:
         carried = [[name, file.size, [at for at, _ in file.parts]] for name, file in self.carried.items()]
         parts = [*self.images.values(), *(data for file in self.carried.values() for _, data in file.parts)]
-        return Message(kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts)
+        return ControlMessage(
+            kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts
+        )
 
     @classmethod
-    def from_message(cls, message: Message) -> Cargo:
+    def from_message(cls, message: ControlMessage) -> ImageBundle:
         parts = iter(message.parts)
         images = {Path(name).name: next(parts) for name in message.document["images"]}
         carried = {
-            name: CarriedBytes([(at, bytes(next(parts))) for at in offsets], size)
+            name: FileContents([(at, bytes(next(parts))) for at in offsets], size)
             for name, size, offsets in message.document["carried"]
         }
         return cls(message.document["metadata"], images, carried)

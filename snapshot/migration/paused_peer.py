@@ -8,22 +8,24 @@ from collections.abc import Collection
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.guard import Guard, claim, stop_guarded
+from cw_snapshot.snapshot.guard import Guard, claim_tree, stop_guarded
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.migration.paused_tree import Parked, stand_down
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.tcp.drain import refuse_awaited_by
-from cw_snapshot.snapshot.tcp.in_transit import Unheld
-from cw_snapshot.snapshot.timing import Limits, PauseTimes
+from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
+from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 
-class Bystander:
+class PausedPeer:
     """Call the methods in the order they are defined; :meth:`abort` undoes everything before
-    :meth:`hand_over`. The parameters are those of a :class:`..take.NodeTake`."""
+    :meth:`dismiss_guard`. The parameters are those of a :class:`..take.NodeTake`."""
 
-    def __init__(self, tree: Tree, *, name: str, limits: Limits, guard_log: Path = Path(os.devnull)) -> None:
+    def __init__(
+        self, tree: Tree, *, name: str, limits: TakeLimits, guard_log: Path = Path(os.devnull)
+    ) -> None:
         self._tree = tree
         self._name = name
         self._limits = limits
@@ -40,7 +42,7 @@ class Bystander:
         :raises TreeBusyError: a take is working on it.
         """
         self._tree = trees.find(self._tree.root.pid)
-        self._work, self._guard = claim(self._tree, self._name, self._limits.give_up, self._guard_log)
+        self._work, self._guard = claim_tree(self._tree, self._name, self._limits.give_up, self._guard_log)
         self._rewinder = subprocess.Popen(
             [program("cw-rewind")], stdin=subprocess.PIPE, start_new_session=True
         )
@@ -53,22 +55,22 @@ class Bystander:
         with suppress(BrokenPipeError), self._rewinder.stdin as pids:
             pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
 
-    def check(self, ends: Collection[Unheld]) -> None:
+    def check(self, ends: Collection[InTransitEnd]) -> None:
         """:raises ConnectionInTransitError: it waits for one of these ends, which a source leaves behind."""
         refuse_awaited_by(self._tree, ends)
 
-    def park(self) -> Parked:
+    def paused_tree(self) -> PausedTree:
         """:raises TreeDisturbedError: somebody has resumed or killed a process."""
         self._end_rewinder()
-        return Parked.of(self._tree, self._limits.stop * self._limits.stop_tries)
+        return PausedTree.of(self._tree, self._limits.stop * self._limits.stop_tries)
 
-    def hand_over(self) -> None:
+    def dismiss_guard(self) -> None:
         """Dismiss the guard: the tree stays stopped, whoever dies.
 
         :raises GuardActedError: it has resumed the tree already.
         """
         assert self._guard is not None, "open() comes first"
-        stand_down(self._guard)
+        dismiss_take_guard(self._guard)
         self._stopped = False
 
     def end(self) -> None:
@@ -81,10 +83,10 @@ class Bystander:
 
     def abort(self) -> None:
         """Resume the tree, and :meth:`end`."""
-        with self._guard.undoing() if self._guard else nullcontext():
+        with self._guard.heartbeats() if self._guard else nullcontext():
             self._end_rewinder()
-            if self._stopped and self._guard is not None and not self._guard.acted():
-                trees.go(self._tree.members, self._tree.stopped_before)
+            if self._stopped and self._guard is not None and not self._guard.took_over():
+                trees.resume(self._tree.members, self._tree.stopped_before)
             self.end()
 
     def _end_rewinder(self) -> None:

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import Credentials
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
-from cw_snapshot.snapshot.migration.file_changes import Made
+from cw_snapshot.snapshot.migration.file_changes import CreatedPath
 from cw_snapshot.snapshot.network import lock
 
 _POLL = 0.0005
@@ -49,7 +49,7 @@ class TreeLingersError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Process(NamedTuple):
+class PausedProcess(NamedTuple):
     pid: int
     starttime: int
     cpu_ns: int = 0
@@ -63,7 +63,7 @@ class Process(NamedTuple):
                 return stat.state
         return "X"
 
-    def doomed(self) -> bool:
+    def is_dying(self) -> bool:
         """Whether it has exited or was killed. SIGKILL stays in the shared pending set until the process is
         gone (kernel/signal.c, get_signal)."""
         with suppress(ProcessGoneError):
@@ -78,24 +78,24 @@ class Process(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Parked:
+class PausedTree:
     boot: str
     """Pids mean nothing after a reboot."""
     init: int
     """Pid of its cw-init; 0 if it has none."""
     init_starttime: int
-    processes: tuple[Process, ...]
+    processes: tuple[PausedProcess, ...]
     """Parents first."""
     table: str = ""
     """The nftables table that silences its sockets."""
     sockets: tuple[str, ...] = ()
     """Paths that its unix sockets take over when it is unlocked."""
-    made: tuple[Made, ...] = ()
+    made: tuple[CreatedPath, ...] = ()
     owner: Credentials | None = None
     """Who binds the sockets; None for root."""
 
     @classmethod
-    def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> Parked:
+    def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
         """Describe a stopped tree, once the threads that a tracer has just released are asleep again.
 
         :raises TreeDisturbedError: a process runs or has exited.
@@ -105,12 +105,14 @@ class Parked:
             parent = procfs.read_stat(procfs.read_stat(pid).ppid)
             for pid in (member.pid for member in tree.living):
                 for tid in procfs.thread_ids(pid):
-                    while not _at_rest(pid, tid):
+                    while not _is_off_cpu(pid, tid):
                         if time.monotonic() > deadline:
                             raise TreeDisturbedError(pid=pid)
                         time.sleep(_POLL)
                 processes.append(
-                    Process(pid, procfs.read_stat(pid).starttime, _cpu_ns(pid), pid in tree.stopped_before)
+                    PausedProcess(
+                        pid, procfs.read_stat(pid).starttime, _cpu_ns(pid), pid in tree.stopped_before
+                    )
                 )
         except (ProcessGoneError, FileNotFoundError, ProcessLookupError) as error:
             raise TreeDisturbedError(pid=pid) from error
@@ -121,8 +123,11 @@ class Parked:
         return asdict(self)
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Parked:
-        processes, made = tuple(Process(*p) for p in data["processes"]), tuple(Made(*m) for m in data["made"])
+    def from_json(cls, data: Mapping[str, Any]) -> PausedTree:
+        processes, made = (
+            tuple(PausedProcess(*p) for p in data["processes"]),
+            tuple(CreatedPath(*m) for m in data["made"]),
+        )
         owner = data.get("owner")
         return cls(
             data["boot"],
@@ -140,7 +145,7 @@ class Parked:
 
     def _disturbed(self) -> list[int]:
         # The kernel kills the tree of a killed cw-init only once that has had a CPU to exit on.
-        if self.init and Process(self.init, self.init_starttime).doomed():
+        if self.init and PausedProcess(self.init, self.init_starttime).is_dying():
             return [self.init]
         return [p.pid for p in self.processes if p.state() != "T" or _cpu_ns(p.pid) != p.cpu_ns]
 
@@ -148,7 +153,7 @@ class Parked:
         """Whether every process is there and has not run since it was parked."""
         return self._same_boot() and not self._disturbed()
 
-    def verified(self) -> Parked:
+    def verified(self) -> PausedTree:
         """:raises TreeDisturbedError: it is not intact."""
         if pids := self._disturbed():
             raise TreeDisturbedError(pid=pids[0])
@@ -166,10 +171,10 @@ class Parked:
             if not process.stays_stopped:
                 process.send(signal.SIGCONT)
 
-    def keep(self) -> None:
+    def commit_files(self) -> None:
         """Drop what was set aside for a way back."""
         file_changes.drop_sockets(self.sockets, self.owner)
-        file_changes.keep(self.made)
+        file_changes.commit(self.made)
 
     def discard(self, limit: timedelta = _EXIT) -> None:
         """Kill it so that its peers hear nothing, now or later, and put back what it displaced.
@@ -180,7 +185,7 @@ class Parked:
             if self.table:
                 lock.close_silently(self.table, [p.pid for p in self.processes if p.state() not in "ZX"])
             # cw-init first, or it would record that the job has ended.
-            doomed = [Process(self.init, self.init_starttime), *self.processes]
+            doomed = [PausedProcess(self.init, self.init_starttime), *self.processes]
             for process in doomed:
                 process.send(signal.SIGKILL)
             deadline = time.monotonic() + limit.total_seconds()
@@ -194,10 +199,10 @@ class Parked:
         file_changes.drop_sockets(self.sockets, self.owner)
         file_changes.undo(self.made)
 
-    def clear_away(self) -> bool:
+    def undo_file_changes(self) -> bool:
         """Undo the footprint of a tree that was never handed over. Returns False while its cw-init lives:
         criu could still bind a socket, and without the diversion would take the source's path."""
-        if self._same_boot() and Process(self.init, self.init_starttime).state() not in "ZX":
+        if self._same_boot() and PausedProcess(self.init, self.init_starttime).state() not in "ZX":
             return False
         file_changes.drop_sockets(self.sockets, self.owner)
         if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
@@ -205,7 +210,7 @@ class Parked:
         return True
 
 
-def _at_rest(pid: int, tid: int) -> bool:
+def _is_off_cpu(pid: int, tid: int) -> bool:
     """A thread shows T a moment before it leaves the CPU. Reading `syscall` waits for that (lib/syscall.c,
     task_current_syscall)."""
     if procfs.thread_state(pid, tid) not in "TX":
@@ -221,11 +226,11 @@ def _cpu_ns(pid: int) -> int:
         return -1
 
 
-def stand_down(guard: Guard) -> None:
+def dismiss_take_guard(guard: Guard) -> None:
     """Tell a take's guard to leave the tree alone.
 
     :raises GuardActedError: too late. A guard says so before it reads its file for the last time.
     """
-    guard.refuse_if_acted()
-    guard.went()
-    guard.refuse_if_acted()
+    guard.raise_if_took_over()
+    guard.record_resumed()
+    guard.raise_if_took_over()

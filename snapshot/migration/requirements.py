@@ -11,13 +11,13 @@ from typing import Any
 
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, is_volatile
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, is_volatile
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.net import tcp_diag
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.libraries.take import foreseen
+from cw_snapshot.snapshot.libraries.take import predicted_copies
 from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.metadata.describe import live_sockets
 from cw_snapshot.snapshot.migration.target_files import may_be_shared
@@ -31,10 +31,10 @@ from cw_snapshot.snapshot.tuning.restore import RestoredTuning
 from cw_snapshot.snapshot.work_folder import PARENT
 
 _INSTEAD = "use `take --stop`, then `restore --nodes`"
-_CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.State.CLOSE_WAIT}
+_CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}
 
 
-def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
+def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
     """The outline of a tree, from /proc alone.
 
     :param library_bytes: the budget for copies of mapped libraries.
@@ -42,8 +42,8 @@ def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
     facts, job = gather(tree), tree_size.read(tree)
-    mapped = {m.name for one in facts for m in one.mappings if m.private and _stays_behind(m.name)}
-    copies = foreseen({one.member.pid: one.mappings for one in facts}, library_bytes)
+    mapped = {m.name for one in facts for m in one.mappings if m.private and _must_exist_on_target(m.name)}
+    copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
     folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
     mapped = (mapped - {c.path for c in copies}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
@@ -53,25 +53,25 @@ def draw(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
         if s["kind"] != "tcp" or not s["remote"] or real_addresses.flow_of(s)[2::2] in earlier
     ]
     return {
-        "platform": platform_info.facts(criu),
+        "platform": platform_info.describe_machine(criu),
         "boot": procfs.boot_id(),
         "processes": job.processes,
         "bytes": job.private_bytes,
-        "image_bytes": headroom.needs(job).images,
+        "image_bytes": headroom.overhead(job).images,
         "sockets": real_addresses.resolved(sockets, tree.root.pid),
         "mapped": sorted(mapped),
         **tuning_of(tree),
-        "held": list(_held(facts)),
+        "held": list(_exclusive_files(facts)),
     }
 
 
-def _stays_behind(name: str) -> bool:
+def _must_exist_on_target(name: str) -> bool:
     carried = is_volatile(name) or name.endswith((" (deleted)", "/native/cw-ranks"))
     escaped = "\\012" in name  # perhaps a newline: proc(5)
-    return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_S_OWN))
+    return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_FS_PREFIXES))
 
 
-def _held(facts: Sequence[ProcessFacts]) -> Iterator[dict[str, Any]]:
+def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
     """What two copies of a tree can't have at once: exclusive locks, and FIFOs."""
     for one in facts:
         for d in (d for d in one.descriptors if d.target.startswith("/")):
@@ -89,19 +89,19 @@ def _held(facts: Sequence[ProcessFacts]) -> Iterator[dict[str, Any]]:
                     }
 
 
-def check(outline: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
+def check_target(outline: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
     """Why a tree can't move to this node. The content of its files is compared later, with the pre-copy."""
     sockets = [{**s, "local": addresses.source_text(s["local"])} for s in outline["sockets"]]
     return [
-        *platform_info.differences(outline["platform"], criu),
+        *platform_info.check_compatibility(outline["platform"], criu),
         *bound_ports.findings(sockets),
-        *_about_room(outline),
+        *_check_memory(outline),
         *RestoredTuning(outline).findings,
-        *_about_files(outline),
+        *_check_files(outline),
     ]
 
 
-def _about_room(outline: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_memory(outline: Mapping[str, Any]) -> Iterator[Finding]:
     tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
     if tight.headroom < (needed := outline["bytes"] + 2 * outline["image_bytes"]):
         what = "the tree does not fit into the destination's memory"
@@ -112,11 +112,13 @@ def _about_room(outline: Mapping[str, Any]) -> Iterator[Finding]:
             f"{tight}; {needed >> 20} MiB needed",
             "free memory there, or choose another node",
         )
-    needs = headroom.Needs(outline["processes"], 0, 0, outline["image_bytes"])
-    yield from headroom.about_images(needs, headroom.free_bytes(PARENT), procfs.meminfo()["MemAvailable"])
+    needs = headroom.TakeOverhead(outline["processes"], 0, 0, outline["image_bytes"])
+    yield from headroom.check_image_space(
+        needs, headroom.free_bytes(PARENT), procfs.meminfo()["MemAvailable"]
+    )
 
 
-def _about_files(outline: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_files(outline: Mapping[str, Any]) -> Iterator[Finding]:
     for path in outline["mapped"]:
         try:
             Path(path).stat()

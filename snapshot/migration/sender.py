@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-PARCEL_BYTES = 2 << 20
+BATCH_BYTES = 2 << 20
 """The largest parcel."""
 
-Pack = Callable[[memoryview], int]
+BatchPacker = Callable[[memoryview], int]
 """Fills a reused buffer of PARCEL_BYTES with one parcel, and returns its length."""
 
 
-class Carrier(Protocol):
+class PageSender(Protocol):
     """Delivers each parcel exactly once and unchanged, or fails."""
 
-    def send(self, parcels: Iterable[Pack], *, urgent: bool = False) -> None:
+    def send(self, parcels: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         """Return when the destination has taken in all parcels.
 
         Several threads pack and deliver them, in any order; to order parcels, make two calls. Calls may

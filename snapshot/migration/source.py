@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -26,16 +26,16 @@ from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
 from cw_snapshot.snapshot.migration import dirty_pages, requirements
-from cw_snapshot.snapshot.migration.address_space import Layout, PageSet
-from cw_snapshot.snapshot.migration.batches import Kind, Message
-from cw_snapshot.snapshot.migration.dirty_pages import Baseline, Round
-from cw_snapshot.snapshot.migration.dumps import FirstDump, LastDump
-from cw_snapshot.snapshot.migration.paused_tree import Parked
-from cw_snapshot.snapshot.migration.sender import Carrier
+from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet
+from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
+from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
+from cw_snapshot.snapshot.migration.dumps import FinalDump, PreCopyDump
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.migration.sender import PageSender
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
-from cw_snapshot.snapshot.timing import Limits
+from cw_snapshot.snapshot.timing import TakeLimits
 
 _T = TypeVar("_T")
 
@@ -73,15 +73,15 @@ class SendingTooSlowError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Departure:
+class MigrationSource:
     """One tree that leaves this node. Call the methods in the order they are defined; :meth:`abort` undoes
-    everything before :meth:`hand_over`. The parameters are those of a :class:`..take.NodeTake`."""
+    everything before :meth:`dismiss_guard`. The parameters are those of a :class:`..take.NodeTake`."""
 
-    _carrier: Carrier
-    _layouts: Future[dict[int, Layout]]
-    _changes: Future[Round]
+    _carrier: PageSender
+    _layouts: Future[dict[int, AddressSpace]]
+    _changes: Future[CopyRound]
     _flow: Future[None]
-    _parked: Parked
+    _parked: PausedTree
 
     def __init__(
         self,
@@ -89,14 +89,14 @@ class Departure:
         *,
         criu: Criu,
         name: str,
-        limits: Limits,
+        limits: TakeLimits,
         guard_log: Path = Path(os.devnull),
         log_level: int = LOG_LEVEL,
         library_bytes: int = BUDGET,
     ) -> None:
         self._criu = criu
         self._library_bytes = library_bytes
-        self._first = FirstDump(
+        self._first = PreCopyDump(
             tree,
             criu=criu,
             name=f"{name}-ahead",
@@ -107,10 +107,10 @@ class Departure:
         )
         # criu must not let go by itself while we may still read pages.
         held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
-        self._last = LastDump(
+        self._last = FinalDump(
             tree, criu=criu, name=name, limits=held, guard_log=guard_log, log_level=log_level, alone=False
         )
-        self._baseline = Baseline({})
+        self._baseline = PreCopyBaseline({})
         self._over = False
         self._counting = threading.Lock()
         self.times = self._last.times
@@ -133,22 +133,22 @@ class Departure:
     def _tree_now(self) -> Tree:
         return trees.find(self._last.tree.root.pid)
 
-    def preflight(self, job: JobFacts) -> list[Finding]:
+    def preflight(self, job: TreeSize) -> list[Finding]:
         """Findings about the tree; nothing is changed."""
         what = "the job uses GPUs, and only CPU jobs can move while they run"
         fix = "use `take --gpu --stop`, then `restore --nodes`"
-        found = [*self._first.preflight(job), *ShadowBudget(self._first.tree, job, 0).findings_of_move()]
+        found = [*self._first.preflight(job), *ShadowBudget(self._first.tree, job, 0).migration_findings()]
         return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
 
-    def outline(self) -> dict[str, Any]:
+    def requirements(self) -> dict[str, Any]:
         """What the tree needs of a destination, as JSON."""
-        return requirements.draw(self._tree_now(), self._criu, self._library_bytes)
+        return requirements.describe_tree(self._tree_now(), self._criu, self._library_bytes)
 
     def sample_changes(self, window: timedelta) -> int:
         """Estimate the bytes that change in this time, without stopping the job."""
-        return dirty_pages.sample(self._tree_now(), window)
+        return dirty_pages.estimate_dirty_bytes(self._tree_now(), window)
 
-    def ahead(self, carrier: Carrier, progress: Callable[[int, int], None] = lambda *_: None) -> None:
+    def pre_copy(self, carrier: PageSender, progress: Callable[[int, int], None] = lambda *_: None) -> None:
         """Pause the tree as a take does, then send all its memory while it runs.
 
         :param progress: called from the carrier's threads with the bytes done and their total.
@@ -158,24 +158,24 @@ class Departure:
         for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
             phase()
         self.stats["ahead_pause_seconds"] = first.times.went
-        with self._copying():
-            self._baseline = Baseline(first.keep_shadows())
-            self._tell(first.cargo().to_message(Kind.FIRST_SKELETON))
-            found = self._baseline.everything(first.parents())
-            self._send(found.pages, "ahead_bytes", progress)
-            self._tell(self._baseline.shares_message(found, Kind.FIRST_SHARES))
+        with self._translating_errors():
+            self._baseline = PreCopyBaseline(first.keep_shadows())
+            self._send_message(first.image_bundle().to_message(BatchKind.FIRST_SKELETON))
+            found = self._baseline.pre_copy_round(first.parents())
+            self._send_pages(found.pages, "ahead_bytes", progress)
+            self._send_message(self._baseline.shares_message(found, BatchKind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
         """The bytes of pages that a pause would have to send now."""
-        found, tree = Round(), self._tree_now()
+        found, tree = CopyRound(), self._tree_now()
         for member in tree.living:
-            with self._copying(), suppress(ProcessGoneError):
-                self._baseline.add_changes(found, tree, member, Layout.read(member.pid))
+            with self._translating_errors(), suppress(ProcessGoneError):
+                self._baseline.add_changes(found, tree, member, AddressSpace.read(member.pid))
         return found.bytes
 
     def open(self) -> None:
         """Start the last criu, and do everything slow while the job still runs."""
-        lock.warm()
+        lock.preload()
         self._last.tree = self._tree_now()
         self._last.open()
 
@@ -187,31 +187,33 @@ class Departure:
 
         :returns: its sockets as they are on the wire.
         """
-        with self._copying():
-            self._last.dump(self._start_flow)
-            self._flow = _begin(partial(self._finish_flow, self._flow))
-            cargo, sockets = self._last.cargo(self._await(self._layouts), self._first)
+        with self._translating_errors():
+            self._last.dump(self._start_sending)
+            self._flow = _in_background(partial(self._finish_sending, self._flow))
+            cargo, sockets = self._last.image_bundle(self._await(self._layouts), self._first)
             if not self._baseline.covers(self._last.tree):
                 self._await(self._changes)  # the destination needs the new processes' shares first
-            self._await(_begin(partial(self._tell, cargo.to_message(Kind.LAST_SKELETON))))
+            self._await(
+                _in_background(partial(self._send_message, cargo.to_message(BatchKind.LAST_SKELETON)))
+            )
         return sockets
 
     def drain(self) -> None:
         """Wait until the destination has every page, and let criu finish."""
-        with self._copying():
+        with self._translating_errors():
             self._await(self._flow)
-        self._parked = self._last.park()
+        self._parked = self._last.detach_paused()
 
-    def park(self) -> Parked:
+    def paused_tree(self) -> PausedTree:
         """:raises TreeDisturbedError: somebody has resumed or killed a process."""
         return self._parked.verified()
 
-    def hand_over(self) -> None:
+    def dismiss_guard(self) -> None:
         """Dismiss the guard: the tree stays parked, whoever dies.
 
         :raises GuardActedError: it has resumed the tree already.
         """
-        self._last.hand_over()
+        self._last.dismiss_guard()
 
     def end(self) -> None:
         """Remove shadows and work files. Tree and table stay as they are."""
@@ -229,31 +231,33 @@ class Departure:
                 afterwards.callback(first)
                 last()
 
-    def _start_flow(self) -> None:
-        self._layouts = _begin(lambda: {m.ns_pid: Layout.read(m.pid) for m in self._last.tree.living})
-        self._changes = _begin(self._find_changes)
-        self._flow = _begin(lambda: self._send(self._changes.result().pages, "changed_bytes"))
+    def _start_sending(self) -> None:
+        self._layouts = _in_background(
+            lambda: {m.ns_pid: AddressSpace.read(m.pid) for m in self._last.tree.living}
+        )
+        self._changes = _in_background(self._find_changes)
+        self._flow = _in_background(lambda: self._send_pages(self._changes.result().pages, "changed_bytes"))
 
-    def _find_changes(self) -> Round:
-        found, tree, layouts = Round(), self._last.tree, self._layouts.result()
+    def _find_changes(self) -> CopyRound:
+        found, tree, layouts = CopyRound(), self._last.tree, self._layouts.result()
         for member in tree.living:
             self._baseline.add_changes(found, tree, member, layouts[member.ns_pid])
         if found.shares:  # before any page overwrites the pre-copy that they refer to
-            self._tell(self._baseline.shares_message(found, Kind.LAST_SHARES))
+            self._send_message(self._baseline.shares_message(found, BatchKind.LAST_SHARES))
         return found
 
-    def _finish_flow(self, begun: Future[None]) -> None:
+    def _finish_sending(self, begun: Future[None]) -> None:
         found = self._changes.result()
-        self._send(found.code, "changed_bytes")
+        self._send_pages(found.code, "changed_bytes")
         begun.result()
-        self._tell(found.runs_message())
+        self._send_message(found.runs_message())
 
-    def _tell(self, message: Message) -> None:
+    def _send_message(self, message: ControlMessage) -> None:
         if self._over:
             raise CancelledError
-        self._carrier.send(message.parcels(), urgent=True)
+        self._carrier.send(message.batches(), urgent=True)
 
-    def _send(
+    def _send_pages(
         self, sets: Sequence[PageSet], stat: str, progress: Callable[[int, int], None] = lambda *_: None
     ) -> None:
         done, total = 0, sum(pages.bytes for pages in sets)
@@ -268,7 +272,7 @@ class Departure:
                 progress(done, total)
 
         if total:
-            self._carrier.send(parcel for pages in sets for parcel in pages.parcels(count))
+            self._carrier.send(parcel for pages in sets for parcel in pages.batches(count))
 
     def _await(self, work: Future[_T]) -> _T:
         try:
@@ -279,21 +283,21 @@ class Departure:
         return work.result()
 
     @contextmanager
-    def _copying(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         """Translate the errors of a take, which speak of a lost snapshot."""
         try:
             yield
         except MappingChangedError as error:
             raise MappingMissedError(evidence=error.evidence) from error
         except (ShadowDiedError, MemoryUnreadableError) as error:
-            if cause := self._first.lost_to(error):
+            if cause := self._first.shadow_loss_cause(error):
                 raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error
             raise CopyLostError(
                 why="a process or its shadow died", evidence=[error.message.partition(";")[0]]
             ) from error
 
 
-def _begin(work: Callable[[], _T]) -> Future[_T]:
+def _in_background(work: Callable[[], _T]) -> Future[_T]:
     """Run in a thread that nobody has to wait for: a dead link must not keep the job stopped."""
     future: Future[_T] = Future()
 

@@ -16,28 +16,34 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.descriptors import needs, node_findings
 from cw_snapshot.snapshot.files.restore.file_changes import backup_name
-from cw_snapshot.snapshot.files.restore.rules import Act
-from cw_snapshot.snapshot.files.take.required_paths import Need
-from cw_snapshot.snapshot.findings import together
+from cw_snapshot.snapshot.files.restore.rules import FileAction
+from cw_snapshot.snapshot.files.take.required_paths import PathKind
+from cw_snapshot.snapshot.findings import merge_similar
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.launch import Launched
-from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.snapshot.launch import LaunchedTree
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.migration import file_changes
-from cw_snapshot.snapshot.migration.batches import Kind, Message, Pages, Unpacker, unpack_runs
-from cw_snapshot.snapshot.migration.file_changes import Made
-from cw_snapshot.snapshot.migration.image_bundle import Cargo
-from cw_snapshot.snapshot.migration.paused_tree import Parked
-from cw_snapshot.snapshot.migration.requirements import check
-from cw_snapshot.snapshot.migration.target_files import ArrivingFiles, refuse_if_needed
+from cw_snapshot.snapshot.migration.batches import (
+    BatchDecoder,
+    BatchKind,
+    ControlMessage,
+    PageBatch,
+    unpack_runs,
+)
+from cw_snapshot.snapshot.migration.file_changes import CreatedPath
+from cw_snapshot.snapshot.migration.image_bundle import ImageBundle
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.migration.target_files import TargetFiles, raise_if_refused
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore, RestoreRefusedError
+from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.timing import RestoreLimits
 
 
-class ArrivalEndedError(CwError):
+class TargetStoppedWaitingError(CwError):
     """The destination stopped waiting for the tree: {why}.
 
     Fix: check the link between the nodes and the logs of their agents, then try again.
@@ -47,61 +53,63 @@ class ArrivalEndedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class _Rebuild(NodeRestore):
+class _TargetRestore(TreeRestore):
     """A restore that leaves alone what the source needs, and knows what it made."""
 
     sockets: tuple[str, ...] = ()
-    made: tuple[Made, ...] = ()
+    made: tuple[CreatedPath, ...] = ()
 
-    def load(self, cargo: Cargo, files: ArrivingFiles, *, running: bool) -> None:
+    def load(self, cargo: ImageBundle, files: TargetFiles, *, running: bool) -> None:
         """Store a skeleton and decide about its files, instead of :meth:`plan`."""
         cargo.write_images(self.images)
         files.carried |= cargo.carried
         decisions = files.decide(self._files.records, self._metadata, running=running)
-        refuse_if_needed(self._files.settle(decisions, only_changes=not running))
-        new = [d.record for d in self._files.decisions if d.creates and not d.record.our_launcher]
-        self._need_trust(privileges.of_plan(self._metadata, new, self.owner))
+        raise_if_refused(self._files.complete_decisions(decisions, only_changes=not running))
+        new = [d.record for d in self._files.decisions if d.creates and not d.record.is_own_binary]
+        self._require_trust(privileges.needed_by_plan(self._metadata, new, self.owner))
         if running:  # else prepare() does it
-            self._need_trust(privileges.of_images(self.images, self.owner))
-            needed = needs.imaged(self.images)
+            self._require_trust(privileges.needed_by_images(self.images, self.owner))
+            needed = needs.from_images(self.images)
             lacking = [
                 *node_findings.findings(needed, ROOT),
-                *self._files.locked(needed.locks),
+                *self._files.lock_conflicts(needed.locks),
                 *self._kernel.plan(),
             ]
             if lacking:
-                raise RestoreRefusedError(evidence=[str(finding) for finding in together(lacking)])
-            self._old.supply(self._files.decisions, files.pour, self.images)  # ahead of the pause
+                raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
+            self._old.write_copies(self._files.decisions, files.write_file, self.images)  # ahead of the pause
 
-    def make_room(self, files: ArrivingFiles, record: Callable[[Parked], None]) -> None:
+    def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
         """:meth:`prepare`, with a way back."""
         coming = [
-            Made(
-                d.record.path, d.inode, backup_name(d.record.path, self._name) if d.act is Act.REWRITE else ""
+            CreatedPath(
+                d.record.path,
+                d.inode,
+                backup_name(d.record.path, self._name) if d.act is FileAction.REWRITE else "",
             )
             for d in (*self._files.decisions, *self._files.place_decisions)
-            if d.creates and d.act is not Act.REDIRECT
+            if d.creates and d.act is not FileAction.REDIRECT
         ]
         try:
-            self.prepare(files.pour, self._name)
+            self.prepare(files.write_file, self._name)
         finally:
             for one in set(coming):
                 with suppress(OSError):
                     if (inode := os.lstat(one.path).st_ino) != one.inode:
                         self.made += (one._replace(inode=inode),)
-        self.sockets = tuple(p.path for p in self._files.places if p.need is Need.SOCKET)
+        self.sockets = tuple(p.path for p in self._files.places if p.need is PathKind.SOCKET)
         if self.sockets or self.made:
             assert self.launched is not None
             init = procfs.read_stat(self.launched.init)
             left = self.sockets, self.made, self._access.who
-            record(Parked(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
+            record(PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left))
         for path in self.sockets:
             file_changes.divert_socket(path, self._access.who)
 
-    def park(self) -> Parked:
+    def detach_paused(self) -> PausedTree:
         tree = self.detach()
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
-        parked = Parked.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
+        parked = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
         return replace(parked, sockets=self.sockets, made=self.made, owner=self._access.who)
 
     def abort(self) -> None:
@@ -110,14 +118,14 @@ class _Rebuild(NodeRestore):
         file_changes.undo(self.made)
 
 
-class Arrival:
+class MigrationTarget:
     """One tree that comes to this node. The parameters are those of a :class:`..restore.NodeRestore`.
 
-    Any thread may call :meth:`take_in` and :meth:`fail`. One thread calls the other methods in the order they
-    are defined; :meth:`abort` undoes everything before :meth:`hand_over`.
+    Any thread may call :meth:`receive` and :meth:`fail`. One thread calls the other methods in the order they
+    are defined; :meth:`abort` undoes everything before :meth:`dismiss_guard`.
     """
 
-    _parked: Parked
+    _parked: PausedTree
 
     def __init__(
         self,
@@ -136,8 +144,8 @@ class Arrival:
         number: int = 0,
     ) -> None:
         self._begin = partial(
-            _Rebuild,
-            criu=file_changes.DivertingCriu(**asdict(criu)),
+            _TargetRestore,
+            criu=file_changes.SocketDivertingCriu(**asdict(criu)),
             name=name,
             log=log,
             status=status,
@@ -149,29 +157,29 @@ class Arrival:
             user=user,
             trust=trust,
             number=number,
-            table=lock.move_table(name),
+            table=lock.migration_table(name),
         )
         self._limits = limits
-        self._files = ArrivingFiles(str(log))
-        self._unpacker = Unpacker()
-        self._restore: _Rebuild | None = None
+        self._files = TargetFiles(str(log))
+        self._unpacker = BatchDecoder()
+        self._restore: _TargetRestore | None = None
         self._changed = threading.Condition()
-        self._staging: Staging | None = None
+        self._staging: PageStaging | None = None
         self._writers = 0
-        self._messages: dict[Kind, Message] = {}
+        self._messages: dict[BatchKind, ControlMessage] = {}
         self._error: BaseException | None = None
         self.metadata: Mapping[str, Any] = {}
         """Of the latest skeleton, as in a snapshot."""
         self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
 
     @property
-    def launched(self) -> Launched | None:
-        """The tree's cw-init, from :meth:`ahead` on."""
+    def launched(self) -> LaunchedTree | None:
+        """The tree's cw-init, from :meth:`pre_copy` on."""
         return self._restore.launched if self._restore else None
 
     @property
     def root(self) -> int:
-        """The root's pid in the tree's namespace, from :meth:`ahead` on."""
+        """The root's pid in the tree's namespace, from :meth:`pre_copy` on."""
         return int(self.metadata["root"])
 
     @property
@@ -183,18 +191,18 @@ class Arrival:
     def notes(self) -> list[str]:
         return self._restore.notes if self._restore else []
 
-    def take_in(self, parcel: memoryview) -> None:
-        """Take one parcel, which need not outlive the call. Pages wait for :meth:`ahead`."""
-        with self._failing():
+    def receive(self, parcel: memoryview) -> None:
+        """Take one parcel, which need not outlive the call. Pages wait for :meth:`pre_copy`."""
+        with self._recording_failure():
             self._raise_if_failed()
             content = self._unpacker.unpack(parcel)
-            if isinstance(content, Pages):
+            if isinstance(content, PageBatch):
                 with self._stage() as staging:
                     if content.pieces:
                         assert self._restore is not None
                         self._restore.tuning.write(content.ns_pid, staging.write, content.pieces)
             elif content is not None:
-                if content.kind in (Kind.FIRST_SHARES, Kind.LAST_SHARES):
+                if content.kind in (BatchKind.FIRST_SHARES, BatchKind.LAST_SHARES):
                     with self._stage() as staging:
                         for (ns_pid, ancestor), runs in zip(content.document, content.parts, strict=True):
                             staging.share(ns_pid, ancestor, unpack_runs(runs))
@@ -208,10 +216,10 @@ class Arrival:
             self._error = self._error or error
             self._changed.notify_all()
 
-    def ahead(self) -> None:
+    def pre_copy(self) -> None:
         """Check the tree's files, start criu, and wait for the pre-copy, or for :meth:`fail`."""
-        with self._failing():
-            cargo = Cargo.from_message(self._await(Kind.FIRST_SKELETON, None))
+        with self._recording_failure():
+            cargo = ImageBundle.from_message(self._await(BatchKind.FIRST_SKELETON, None))
             self.metadata = cargo.metadata
             restore = self._restore = self._begin(cargo.metadata)
             restore.image_sinks({})
@@ -220,63 +228,64 @@ class Arrival:
             with self._changed:
                 self._staging = staging
                 self._changed.notify_all()
-            self._await(Kind.FIRST_SHARES, None)
+            self._await(BatchKind.FIRST_SHARES, None)
 
     def open(self) -> None:
         """Get ready for the pause."""
         self._raise_if_failed()
-        lock.warm()
+        lock.preload()
 
-    def rebuild(self, record: Callable[[Parked], None] = lambda _: None) -> None:
+    def rebuild(self, record: Callable[[PausedTree], None] = lambda _: None) -> None:
         """Restore the last skeleton and complete its memory. The tree stays stopped and silent.
 
-        :param record: stores what needs :meth:`Parked.clear_away` if we die: the guard removes no files.
+        :param record: stores what needs :meth:`PausedTree.undo_file_changes` if we die: the guard removes no
+            files.
         """
         restore, staging = self._restore, self._staging
         assert restore is not None and staging is not None, "ahead() comes first"
-        with self._failing():
-            cargo = Cargo.from_message(self._await(Kind.LAST_SKELETON, self._limits.skeleton))
+        with self._recording_failure():
+            cargo = ImageBundle.from_message(self._await(BatchKind.LAST_SKELETON, self._limits.skeleton))
             self.metadata = cargo.metadata
-            restore.renew(cargo.metadata)
+            restore.discard_images(cargo.metadata)
             restore.load(cargo, self._files, running=False)
-            restore.make_room(self._files, record)
+            restore.prepare_reversibly(self._files, record)
             restore.skeleton()
-            runs = self._await(Kind.RUNS, None)  # the source limits the pause
+            runs = self._await(BatchKind.RUNS, None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
-            self._parked = restore.park()
+            self._parked = restore.detach_paused()
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
-        """As :meth:`NodeRestore.reset`."""
+        """As :meth:`TreeRestore.reset`."""
         assert self._restore is not None, "ahead() comes first"
         self._restore.reset(connections)
 
-    def park(self) -> Parked:
+    def paused_tree(self) -> PausedTree:
         """:raises TreeDisturbedError: somebody has resumed or killed a process."""
         return self._parked.verified()
 
-    def hand_over(self) -> None:
+    def dismiss_guard(self) -> None:
         """Dismiss the guard: the tree stays parked, whoever dies.
 
         :raises GuardActedError: it has removed the tree already.
         """
         assert self._restore is not None, "ahead() comes first"
-        self._restore.hand_over()
+        self._restore.dismiss_guard()
 
     def end(self) -> None:
         """Remove the work files. Tree and table stay as they are."""
-        self._close_door()
+        self._stop_receiving()
         if self._restore is not None:
             self._restore.end()
 
     def abort(self) -> None:
         """Remove all that has arrived."""
-        self._close_door()
+        self._stop_receiving()
         if self._restore is not None:
             self._restore.abort()
 
-    def _close_door(self) -> None:
-        self.fail(ArrivalEndedError(why="the move is over"))
+    def _stop_receiving(self) -> None:
+        self.fail(TargetStoppedWaitingError(why="the move is over"))
         with self._changed:
             self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
 
@@ -285,7 +294,7 @@ class Arrival:
             raise self._error
 
     @contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _recording_failure(self) -> Iterator[None]:
         try:
             yield
         except BaseException as error:
@@ -293,7 +302,7 @@ class Arrival:
             raise
 
     @contextmanager
-    def _stage(self) -> Iterator[Staging]:
+    def _stage(self) -> Iterator[PageStaging]:
         with self._changed:
             self._changed.wait_for(lambda: self._staging is not None or self._error is not None)
             self._raise_if_failed()
@@ -307,10 +316,10 @@ class Arrival:
                 if self._error is not None:
                     self._changed.notify_all()
 
-    def _await(self, kind: Kind, limit: timedelta | None) -> Message:
+    def _await(self, kind: BatchKind, limit: timedelta | None) -> ControlMessage:
         seconds = None if limit is None else limit.total_seconds()
         with self._changed:
             if not self._changed.wait_for(lambda: kind in self._messages or self._error is not None, seconds):
-                raise ArrivalEndedError(why=f"the source sent nothing for {seconds:.0f} s")
+                raise TargetStoppedWaitingError(why=f"the source sent nothing for {seconds:.0f} s")
             self._raise_if_failed()
             return self._messages.pop(kind)

@@ -15,13 +15,13 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files import locked_files
-from cw_snapshot.snapshot.files.contents import CarriedBytes, tmpfs_devices
-from cw_snapshot.snapshot.files.records import FileRecord, by_path, lead
-from cw_snapshot.snapshot.files.restore.comparison import decide_all, foreign, outputs_of
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy
+from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_devices
+from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
+from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, why_wrong_owner
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
 
 
 class FilesNotThereError(CwError):
@@ -44,32 +44,34 @@ def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
     return here.st_dev == dev if boot == procfs.boot_id() else here.st_dev not in tmpfs_devices(os.getpid())
 
 
-def refuse_if_needed(decisions: Sequence[Decision]) -> None:
+def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesNotThereError` with the cause of each refusal, but no advice about snapshots."""
-    if lines := {f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is Act.REFUSE}:
+    if lines := {
+        f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is FileAction.REFUSE
+    }:
         raise FilesNotThereError(count=len(lines), evidence=sorted(lines))
 
 
-class ArrivingFiles:
+class TargetFiles:
     """:param own_log: path of the job's log on this node."""
 
     def __init__(self, own_log: str) -> None:
         self._own_log = own_log
-        self._checked: dict[object, Decision] = {}
-        self.carried: dict[str, CarriedBytes] = {}
+        self._checked: dict[object, FileDecision] = {}
+        self.carried: dict[str, FileContents] = {}
 
     def decide(
         self, records: Sequence[FileRecord], metadata: Mapping[str, Any], *, running: bool
-    ) -> list[Decision]:
+    ) -> list[FileDecision]:
         """Decide about every file; nothing is changed.
 
         :param running: the source has run since these records were made.
         """
         decisions = []
-        for group in by_path(records).values():
-            first = lead(group)
+        for group in group_by_path(records).values():
+            first = primary_record(group)
             if first.writable:
-                decision = self._written(first, metadata, running)
+                decision = self._decide_written(first, metadata, running)
             else:
                 key = (
                     first.path,
@@ -81,52 +83,60 @@ class ArrivingFiles:
                     first.carried,
                     _version(first.path),
                 )
-                decision = self._checked[key] = self._checked.get(key) or self._as_restored(first, metadata)
+                decision = self._checked[key] = self._checked.get(key) or self._decide_like_restore(
+                    first, metadata
+                )
             decisions += [
                 replace(decision, record=r) for r in (first, *(r for r in group if r.id != first.id))
             ]
         return decisions
 
-    def _as_restored(self, record: FileRecord, metadata: Mapping[str, Any]) -> Decision:
+    def _decide_like_restore(self, record: FileRecord, metadata: Mapping[str, Any]) -> FileDecision:
         outputs, locked = outputs_of(metadata["stdio"]), metadata.get(locked_files.KEY)
         return decide_all([record], FilePolicy.REWIND, own_log=self._own_log, outputs=outputs, locked=locked)[
             0
         ]
 
-    def _written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> Decision:
+    def _decide_written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> FileDecision:
         shared = replaceable = False
-        with suppress(OSError), hold(record.path) as file:
-            if stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat):
+        with suppress(OSError), open_path(record.path) as file:
+            if stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat):
                 # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
                 os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
                 now = os.fstat(file.fd)
                 shared = may_be_shared(metadata["boot"], record.dev, record.ino, now)
                 if shared and (running or metadata["boot"] == procfs.boot_id()):
-                    return Decision(record, Act.APPEND, inode=now.st_ino)
+                    return FileDecision(record, FileAction.APPEND, inode=now.st_ino)
                 if not record.append and (now.st_size, now.st_mode) == (record.size, record.mode):
                     if record.carried:
-                        same = self.carried[record.carried].is_in(file.path)
+                        same = self.carried[record.carried].is_prefix_of(file.path)
                     else:
                         same = shared and now.st_mtime_ns == record.mtime_ns
                     if same:
-                        return Decision(record, Act.USE, inode=now.st_ino)
+                        return FileDecision(record, FileAction.USE, inode=now.st_ino)
                 if (
                     not shared
                     and record.path in metadata.get(locked_files.KEY, ())
-                    and locked_files.in_use(record.path, ROOT)
+                    and locked_files.is_locked(record.path, ROOT)
                 ):
-                    return Decision(record, Act.REFUSE, "it differs, and a process there has locked it")
+                    return FileDecision(
+                        record, FileAction.REFUSE, "it differs, and a process there has locked it"
+                    )
                 replaceable = bool(record.carried) and not shared
-        decision = self._as_restored(record, metadata)
+        decision = self._decide_like_restore(record, metadata)
         if (
-            replaceable and decision.act is not Act.APPEND
+            replaceable and decision.act is not FileAction.APPEND
         ):  # such as what the tree left when it was here before
-            return replace(decision, act=Act.REWRITE, unproven=False)
-        if decision.act in (Act.REWIND, Act.REWRITE) or (decision.act is Act.USE and record.carried):
-            return replace(decision, act=Act.REFUSE, why="its content differs from what the job has written")
+            return replace(decision, act=FileAction.REWRITE, unproven=False)
+        if decision.act in (FileAction.REWIND, FileAction.REWRITE) or (
+            decision.act is FileAction.USE and record.carried
+        ):
+            return replace(
+                decision, act=FileAction.REFUSE, why="its content differs from what the job has written"
+            )
         return decision
 
-    def pour(self, record: FileRecord, fd: int) -> None:
+    def write_file(self, record: FileRecord, fd: int) -> None:
         """Write a carried file."""
         os.ftruncate(fd, record.size)
         write_pieces(fd, self.carried[record.carried].parts)

@@ -43,14 +43,14 @@ class AddressMap:
 
     def source(self, address: Address) -> Address:
         """Map a local address of the tree. Unmapped addresses stay the same."""
-        if (inner := _inner(address)) is not None:
-            return _outer(self.source(inner))
+        if (inner := _mapped_ipv4(address)) is not None:
+            return _as_mapped_ipv6(self.source(inner))
         return self._own.get(address, address)
 
     def target(self, address: Address, port: int) -> Address:
         """The other end of a connection."""
-        if (inner := _inner(address)) is not None:
-            return _outer(self.target(inner, port))
+        if (inner := _mapped_ipv4(address)) is not None:
+            return _as_mapped_ipv6(self.target(inner, port))
         found = self._endpoints.get((address, port))
         return found if found is not None else self._peers.get(address, address)
 
@@ -83,17 +83,17 @@ def _parsed(table: Mapping[str, str]) -> dict[Address, Address]:
     return {ipaddress.ip_address(old): ipaddress.ip_address(new) for old, new in table.items()}
 
 
-def _inner(address: Address) -> IPv4Address | None:
+def _mapped_ipv4(address: Address) -> IPv4Address | None:
     """The IPv4 address inside an IPv6 one (::ffff:10.0.0.1), as a dual-stack socket has it."""
     return address.ipv4_mapped if isinstance(address, IPv6Address) else None
 
 
-def plain(address: Address) -> Address:
+def unmapped(address: Address) -> Address:
     """What is on the wire: a dual-stack socket may hold an IPv4 address inside an IPv6 one."""
-    return _inner(address) or address
+    return _mapped_ipv4(address) or address
 
 
-def _outer(address: Address) -> IPv6Address:
+def _as_mapped_ipv6(address: Address) -> IPv6Address:
     return IPv6Address(f"::ffff:{address}")
 
 
@@ -131,7 +131,7 @@ def rewrite(folder: Path, table: AddressMap) -> int:
     return changed
 
 
-def pair(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
+def pair_addresses(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
     """Pair an interface's old addresses with new ones, by family and in order. Omits those without a
     match."""
     table: dict[str, str] = {}

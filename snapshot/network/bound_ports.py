@@ -13,7 +13,7 @@ from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.network.socket_peers import bound_to
 
 _UNCONNECTED = ("listening", "closed")
-_FINISHED = (tcp_diag.State.FIN_WAIT2, tcp_diag.State.TIME_WAIT)
+_FINISHED = (tcp_diag.TcpState.FIN_WAIT2, tcp_diag.TcpState.TIME_WAIT)
 
 
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
@@ -28,7 +28,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     wanted |= {("tcp", f"{address}:0") for address in connected if ":" not in address}
     for kind, local in sorted(wanted):
         address, _, port = local.rpartition(":")
-        error = _try(kind, address, int(port))
+        error = _try_bind(kind, address, int(port))
         if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port))):
             yield Finding(
                 "port-in-use",
@@ -47,21 +47,21 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
             )
 
 
-def free(address: str, port: int) -> None:
+def free_port(address: str, port: int) -> None:
     """Destroy finished connections if they alone keep a TCP port from being bound. Those of a server without
     SO_REUSEADDR do for a minute."""
-    if _try("tcp", address, port) == errno.EADDRINUSE:
+    if _try_bind("tcp", address, port) == errno.EADDRINUSE:
         tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port))
 
 
-def _only_lingering(port: int) -> list[tcp_diag.Socket]:
+def _only_lingering(port: int) -> list[tcp_diag.TcpSocket]:
     """The sockets on a TCP port, if all are closed, have delivered everything, and can be destroyed."""
-    found = tcp_diag.sockets(*tcp_diag.State, port=port) if port else []
+    found = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
     finished = all(one.state in _FINISHED and not one.inode for one in found)
     return found if finished and tcp_diag.can_destroy_time_wait() else []
 
 
-def _try(kind: str, address: str, port: int) -> int:
+def _try_bind(kind: str, address: str, port: int) -> int:
     """The errno of binding, or 0."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
@@ -82,4 +82,4 @@ def _try(kind: str, address: str, port: int) -> int:
 def _holder(kind: str, port: int) -> str:
     """Who has a port, as far as can be seen."""
     wanted = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
-    return holders.told(holders.find(wanted.__contains__))
+    return holders.describe_first(holders.find(wanted.__contains__))

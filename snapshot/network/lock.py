@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.network import bound_ports, routes
-from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
+from cw_snapshot.snapshot.network.addresses import Address, from_words, unmapped
 from cw_snapshot.snapshot.network.translation import real_addresses
 
 _TCP, _UDP = 6, 17
@@ -63,7 +63,7 @@ def connections(folder: Path) -> Iterator[Connection]:
         isk = entry.isk
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
         if local is not None and remote is not None:
-            yield Connection(plain(local), isk.src_port, plain(remote), isk.dst_port)
+            yield Connection(unmapped(local), isk.src_port, unmapped(remote), isk.dst_port)
 
 
 def table_name(run_id: str) -> str:
@@ -107,22 +107,22 @@ def lock(folder: Path, table: str = "") -> None:
     """Lock a skeleton's connections in our network namespace, and clear any orphaned socket or tracked
     redirection between the same endpoints.
 
-    :param table: in a move, as for :func:`hold`.
+    :param table: in a move, as for :func:`lock_for_migration`.
     :raises NetworkLockFailedError: they are not locked.
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
-            bound_ports.free(str(plain(bound)), isk.src_port)
+            bound_ports.free_port(str(unmapped(bound)), isk.src_port)
     if table:
-        hold(table, folder)
-        _clear_remains(connections(folder))
+        lock_for_migration(table, folder)
+        _destroy_stale_sockets(connections(folder))
         return
-    routes.sweep()
+    routes.remove_ended()
     locked = list(connections(folder))
     if not locked:
         return
     apply(rules(table_name(images.run_id(folder)), locked))
-    _clear_remains(locked)
+    _destroy_stale_sockets(locked)
     # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
@@ -130,7 +130,7 @@ def lock(folder: Path, table: str = "") -> None:
         raise NetworkLockFailedError(why=error) from error
 
 
-def _clear_remains(locked: Iterable[Connection]) -> None:
+def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
     """Destroy closed sockets that still have the ends of these locked connections: those of a killed job, or
     of one that went on after its take or has been on this node before. If one stays, criu reports it."""
     tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
@@ -145,22 +145,22 @@ def unlock(folder: Path) -> None:
         apply(rules(table_name(images.run_id(folder)), []))
 
 
-def warm() -> None:
-    """Load what :func:`hold` and :func:`release` need. Call it before the pause."""
-    nft.warm()
+def preload() -> None:
+    """Load what :func:`lock_for_migration` and :func:`release` need. Call it before the pause."""
+    nft.load_library()
 
 
-def move_table(name: str) -> str:
+def migration_table(name: str) -> str:
     """The name of the table that silences one tree in a move; `name` is unique on the node."""
-    return own_table("move", name)
+    return operation_table("move", name)
 
 
-def own_table(kind: str, name: str) -> str:
+def operation_table(kind: str, name: str) -> str:
     """The name of an operation's table; `name` is unique on the node."""
     return f"cw-{kind}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
 
-def hold(table: str, folder: Path) -> None:
+def lock_for_migration(table: str, folder: Path) -> None:
     """Silence a skeleton's connections, listeners and UDP sockets until :func:`release`. Idempotent.
 
     Tracked redirections stay, because a source needs them if the move is aborted.
@@ -169,7 +169,7 @@ def hold(table: str, folder: Path) -> None:
     :raises NetworkLockFailedError: nothing changed.
     """
     locked = list(connections(folder))
-    if (dumped := real_addresses.as_dumped(folder)).is_dir():
+    if (dumped := real_addresses.original_images(folder)).is_dir():
         locked += connections(dumped)
     ports = "".join(f"{match} drop\n" for match in sorted(set(_open_ports(folder))))
     chain = f"chain ports {{ type filter hook input priority 0\n{ports}}}"
@@ -182,7 +182,7 @@ def _open_ports(folder: Path) -> Iterator[str]:
         isk = entry.isk
         if not isk.src_port or (bound := from_words(isk.src_addr)) is None:
             continue
-        where = addressed_to(plain(bound), v6only=isk.v6only)
+        where = addressed_to(unmapped(bound), v6only=isk.v6only)
         if isk.proto == _UDP:
             yield f"{where} udp dport {isk.src_port}"
         elif isk.proto == _TCP and isk.state == _LISTEN:
@@ -197,7 +197,7 @@ def addressed_to(local: Address, *, v6only: bool = False) -> str:
 
 
 def release(table: str) -> None:
-    """Undo :func:`hold`. Idempotent.
+    """Undo :func:`lock_for_migration`. Idempotent.
 
     :raises NetworkLockFailedError: it is still locked.
     """

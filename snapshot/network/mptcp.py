@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.kernel.procfs import Descriptor, copy_of
+from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor, copy_descriptor
 
 _LIBC = ctypes.CDLL(None)
 _MPTCP = 262
 _TCP_CLOSE = 7
 
 
-def findings(who: str, pid: int, descriptors: Sequence[Descriptor]) -> Iterator[Finding]:
+def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Iterator[Finding]:
     """Refusals about the sockets of one process; those that it closes meanwhile are left out."""
     for descriptor in descriptors:
         if descriptor.target.startswith("socket:[") and (why := _obstacle(pid, descriptor.fd)):
@@ -37,7 +37,7 @@ def _obstacle(pid: int, fd: int) -> str:
             # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
             if not os.getxattr(f"/proc/{pid}/fd/{fd}", "system.sockprotoname").startswith(b"MPTCP"):
                 return ""
-            copy = copy_of(pid, fd)
+            copy = copy_descriptor(pid, fd)
         except OSError:
             return ""
         opened.callback(os.close, copy)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from cw_snapshot.snapshot.kernel.namespaces import visiting
+from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.native import tool
 
@@ -29,7 +29,7 @@ def network_of(pid: int) -> Iterator[None]:
 
 def network_at(path: Path) -> AbstractContextManager[None]:
     """Like :func:`network_of`, for a namespace's file."""
-    return visiting("net", path)
+    return in_namespace("net", path)
 
 
 def addresses() -> dict[str, list[str]]:
@@ -49,7 +49,7 @@ def addresses() -> dict[str, list[str]]:
     }
 
 
-def is_chosen(choice: str, name: str) -> bool:
+def matches_ifname(choice: str, name: str) -> bool:
     """:param choice: in the syntax of NCCL_SOCKET_IFNAME: `eth,ib`, `^docker`, `=eth0,eth1`."""
     rest = choice.removeprefix("^")
     words = tuple(filter(None, rest.removeprefix("=").split(",")))

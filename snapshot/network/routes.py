@@ -17,8 +17,8 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.network import socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
-from cw_snapshot.snapshot.network.translation.route_holder import Holder
-from cw_snapshot.snapshot.network.translation.route_records import Flow, Record, Redirect
+from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteRecord
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class RoutesFailedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Routes:
+class TreeRoutes:
     """One tree's part in a move. Any process in its network namespace may call any method, repeatedly.
 
     `routes` comes from the coordinator's `Rerouting.routes`. Every method may raise
@@ -49,12 +49,12 @@ class Routes:
 
     def prepare(self) -> None:
         """Do what is slow, and find out whether this kernel can translate, before the pause."""
-        nft.warm()
-        sweep()
+        nft.load_library()
+        remove_ended()
         if folder := route_records.folder_of(self._init):
             with _locked(folder):
-                Holder(folder).start()
-                nft.apply(route_rules.trial(f"{Holder(folder).table}-trial"))
+                RouteHolder(folder).start()
+                nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
 
     def fence(self, routes: Mapping[str, Any]) -> None:
         """Drop what arrives on connections to moving trees. A destination may speak before this node has
@@ -68,7 +68,9 @@ class Routes:
             record = route_records.read(folder)
             known = {flow.to(wire): flow for flow, wire in record.flows}
             wires = [Flow(*each) for each in routes["connections"]]
-            fenced = ((known.get(w) or _dialled(w), w.remote, routes["moves"][w.remote]) for w in wires)
+            fenced = (
+                (known.get(w) or _as_socket_sees(w), w.remote, routes["moves"][w.remote]) for w in wires
+            )
             _store(folder, replace(record, fenced=tuple(fenced)))
 
     def switch(self, routes: Mapping[str, Any]) -> None:
@@ -78,7 +80,7 @@ class Routes:
         with _locked(folder):
             before = route_records.read(folder)
             stale = [Flow(*each) for each in routes["own"]] + [f.to(old) for f, old, _ in before.fenced]
-            conntrack.forget(real_addresses.ends(flow) for flow in stale if flow.kind == "tcp")
+            conntrack.forget(real_addresses.conntrack_ends(flow) for flow in stale if flow.kind == "tcp")
             _store(folder, after := switched(before, routes))
             if not after.redirects:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
@@ -87,7 +89,7 @@ class Routes:
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
             # repeated just now leads to the destination already, and must stay tracked.
             if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
-                dialling = tcp_diag.sockets(tcp_diag.State.SYN_SENT)
+                dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
                 conntrack.forget_leading_to(
                     routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
                 )
@@ -102,13 +104,13 @@ class Routes:
     def cancel(self) -> None:
         """Undo :meth:`prepare` and :meth:`fence`."""
         if not (folder := route_records.folder_of(self._init)):
-            sweep()
+            remove_ended()
         elif folder.exists():
             with _locked(folder):
                 _store(folder, replace(route_records.read(folder), fenced=()))
 
 
-def switched(record: Record, routes: Mapping[str, Any]) -> Record:
+def switched(record: RouteRecord, routes: Mapping[str, Any]) -> RouteRecord:
     """A tree's record after a move; pure and idempotent."""
     aliases = tuple(Redirect(*each) for each in routes["aliases"])
     flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
@@ -117,7 +119,7 @@ def switched(record: Record, routes: Mapping[str, Any]) -> Record:
     flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
     # A connected UDP socket that has moved sees the real address, and aliases must leave it alone.
     aliased = {(a.kind, address, a.port) for a in aliases for address in (a.address, a.to)}
-    return Record(
+    return RouteRecord(
         tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
         aliases,
         tuple(Redirect(*each) for each in routes["redirects"]),
@@ -126,7 +128,7 @@ def switched(record: Record, routes: Mapping[str, Any]) -> Record:
     )
 
 
-def _dialled(wire: Flow) -> Flow:
+def _as_socket_sees(wire: Flow) -> Flow:
     seen = real_addresses.across_nat(wire, incoming=True)
     if seen.to(wire.remote) != wire:
         raise real_addresses.UntraceableConnectionError(
@@ -135,8 +137,8 @@ def _dialled(wire: Flow) -> Flow:
     return seen
 
 
-def _store(folder: Path, record: Record) -> None:
-    holder = Holder(folder)
+def _store(folder: Path, record: RouteRecord) -> None:
+    holder = RouteHolder(folder)
     route_records.write(folder, record)  # first, so that whoever comes after our death can finish
     if record.empty:
         holder.remove()
@@ -149,7 +151,7 @@ def _store(folder: Path, record: Record) -> None:
 def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
     """Create and lock a tree's folder. Turns failures into :class:`RoutesFailedError`."""
     try:
-        route_records.HOME.mkdir(mode=0o700, exist_ok=True)
+        route_records.RECORDS_FOLDER.mkdir(mode=0o700, exist_ok=True)
         while True:
             folder.mkdir(mode=0o700, exist_ok=True)
             try:
@@ -159,68 +161,74 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
             try:
                 fcntl.flock(fd, how)
                 if os.fstat(fd).st_nlink:  # else whoever had the lock removed it
-                    with _unless_it_ends(folder):
+                    with _remove_if_tree_ends(folder):
                         yield
                     return
             finally:
                 os.close(fd)
     except (OSError, nft.NftError, conntrack.ConntrackError) as error:
         # When a tree ends, its holder removes the folder under our hands.
-        if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.lives(folder):
+        if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.tree_is_alive(
+            folder
+        ):
             raise RoutesFailedError(why=error) from error
 
 
 @contextmanager
-def _unless_it_ends(folder: Path) -> Iterator[None]:
+def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
     """A holder cleans up without the lock. A table that we made just afterwards would stay for ever."""
-    lived = route_records.lives(folder)
+    lived = route_records.tree_is_alive(folder)
     try:
         yield
     finally:
-        if lived and not route_records.lives(folder):
-            Holder(folder).remove()
+        if lived and not route_records.tree_is_alive(folder):
+            RouteHolder(folder).remove()
 
 
 def abandoned() -> list[Path]:
     """The folders of trees that ended after their holder was killed."""
-    return [f for f in route_records.folders() if not route_records.lives(f) and not Holder(f).runs()]
+    return [
+        f
+        for f in route_records.folders()
+        if not route_records.tree_is_alive(f) and not RouteHolder(f).is_running()
+    ]
 
 
 def remove(folder: Path) -> None:
     """Remove a tree's tables and its folder."""
     with _locked(folder):
-        Holder(folder).remove()
+        RouteHolder(folder).remove()
 
 
-def sweep() -> None:
+def remove_ended() -> None:
     """Remove the tables of all trees that have ended, because a new tree may have the same connections."""
     for folder in route_records.folders():
-        if not route_records.lives(folder):
+        if not route_records.tree_is_alive(folder):
             remove(folder)
 
 
-def tend() -> None:
+def maintain() -> None:
     """Repair the tables of this node's trees, and drop what they no longer need. Logs failures."""
     for folder in route_records.folders():
         try:
             with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
-                _tend(folder)
+                _maintain_one(folder)
         except RoutesFailedError as error:
             if not isinstance(error.__cause__, BlockingIOError):
                 _log.warning("warning: %s: %s", folder, error.message)
 
 
-def _tend(folder: Path) -> None:
-    holder, record = Holder(folder), route_records.read(folder)
-    if record.empty or not route_records.lives(folder):
-        if not holder.runs() or (record.empty and (folder / "record").exists()):
+def _maintain_one(folder: Path) -> None:
+    holder, record = RouteHolder(folder), route_records.read(folder)
+    if record.empty or not route_records.tree_is_alive(folder):
+        if not holder.is_running() or (record.empty and (folder / "record").exists()):
             holder.remove()
         return
     if _paused(route_records.init_of(folder)):
-        if not holder.runs() or record.fenced:  # otherwise keep out of the pause's way
-            holder.mend(record)
+        if not holder.is_running() or record.fenced:  # otherwise keep out of the pause's way
+            holder.repair(record)
         return
-    holder.mend(record)
+    holder.repair(record)
     closed = {flow for flow, _ in record.flows}
     for _ in range(3):  # a listing may skip a socket when others come and go
         closed = closed and closed - socket_peers.flows()

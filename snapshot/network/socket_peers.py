@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors
-from cw_snapshot.snapshot.network.translation.real_addresses import Wire
+from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
 _ESTABLISHED = {"01", "04", "05", "08"}
@@ -85,7 +85,7 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
     """Connections with one end among the sockets `ours` (inodes) and the other elsewhere. In a job that has
     moved, they show where that end is now."""
     found = list(tcp_connections(pid))
-    if (wire := Wire(pid)).translates:
+    if (wire := AddressResolver(pid)).translates:
         found = [
             replace(c, remote=(wire.remote(Flow("tcp", *c.local, *c.remote)), c.remote[1])) for c in found
         ]

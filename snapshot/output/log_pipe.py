@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import FileRecord, absolute, with_facts
+from cw_snapshot.snapshot.files.records import FileRecord, absolute, with_stat
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _REG = 1
 """criu/images/fdinfo.proto, fd_types."""
@@ -62,7 +62,7 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
             size, mode = log.file.st_size, log.file.st_mode
             reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
             entry.CopyFrom(type(entry)(type=_REG, id=entry.id, reg={**reg, "size": size, "mode": mode}))
-            found[entry.id] = with_facts(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
+            found[entry.id] = with_stat(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
     if found:
         images.store(folder / "files.img", entries)
         for table in folder.glob("fdinfo-*.img"):
@@ -90,7 +90,7 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
     return {_INHERITED[1:]: 1}
 
 
-def polled(folder: Path, logs: Collection[str]) -> bool:
+def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
     """Whether an epoll set watches one of these files. The kernel allows that only for the pipe."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     files = {e.id for e in entries if stat.S_ISREG(e.reg.mode) and absolute(e.reg.name) in logs}
@@ -103,8 +103,8 @@ def polled(folder: Path, logs: Collection[str]) -> bool:
     return False
 
 
-def hand_over(log: Path, owner: int) -> None:
+def give_to_owner(log: Path, owner: int) -> None:
     """A log that the restorer's cw-init has just made is root's. It must count as its owner's."""
-    with suppress(OSError), hold(log) as file:
+    with suppress(OSError), open_path(log) as file:
         if (file.stat.st_uid, file.stat.st_size) == (0, 0) and file.path.is_file():
             os.chown(file.path, owner, -1)

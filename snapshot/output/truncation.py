@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class LogTruncation:
     """Where a log was cut last."""
 
     at: int = -1
@@ -32,9 +32,9 @@ class Cut:
         return position + self.shift if 0 <= self.at <= size and position > self.at else position
 
 
-def read(log: Path) -> Cut:
+def read(log: Path) -> LogTruncation:
     try:
         at, rest, shift, _ = map(int, Path(f"{log}.cut").read_bytes().split())
     except (OSError, ValueError):
-        return Cut()
-    return Cut(at, rest, shift)
+        return LogTruncation()
+    return LogTruncation(at, rest, shift)

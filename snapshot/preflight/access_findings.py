@@ -7,19 +7,19 @@ from collections.abc import Iterable, Mapping
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.take.required_paths import Place
+from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.metadata.describe import RootFacts
+from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
 
 
 def findings(
     files: Iterable[FileRecord],
     others: Mapping[str, int],
     root: Root,
-    job: RootFacts,
-    places: Iterable[Place] = (),
+    job: RootProcessInfo,
+    places: Iterable[RequiredPath] = (),
 ) -> list[Finding]:
     """What a restore would say here.
 

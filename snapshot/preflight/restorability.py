@@ -19,20 +19,26 @@ from cw_snapshot.snapshot.files import databases
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.contents import tmpfs_below
-from cw_snapshot.snapshot.files.kinds import Kind, kind_of
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, is_volatile, leading, with_facts
+from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
+from cw_snapshot.snapshot.files.records import (
+    KERNEL_FS_PREFIXES,
+    FileRecord,
+    is_volatile,
+    primary_records,
+    with_stat,
+)
 from cw_snapshot.snapshot.files.restore import missing_paths
-from cw_snapshot.snapshot.files.restore.comparison import observe, outputs_of
-from cw_snapshot.snapshot.files.restore.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_of
+from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.files.take import copy_selection, large_files, required_paths
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
-from cw_snapshot.snapshot.files.take.required_paths import Need, Place
-from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolders
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
+from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
 from cw_snapshot.snapshot.metadata import describe, platform_info
 from cw_snapshot.snapshot.preflight import access_findings
@@ -77,9 +83,9 @@ _WARNINGS = {
 
 def findings(
     files: Sequence[FileRecord],
-    places: Sequence[Place],
+    places: Sequence[RequiredPath],
     root: Root,
-    job: describe.RootFacts,
+    job: describe.RootProcessInfo,
     locked: Collection[str],
     *,
     goes_on: bool,
@@ -92,24 +98,27 @@ def findings(
     """
     paths = {record.path for record in files}
     outputs, found = outputs_of(job.stdio), list[tuple[str, str]]()
-    for record in leading(files):
-        now = observe(replace(record, digest=""), root)  # it was digested a moment ago
+    for record in primary_records(files):
+        now = inspect_file(replace(record, digest=""), root)  # it was digested a moment ago
         kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
-        only_read = kind is Kind.LOCK_TABLE or (
-            kind in (Kind.DATABASE, Kind.IDLE_SQLITE) and not databases.is_written(record, files, job.began)
+        only_read = kind is FileKind.LOCK_TABLE or (
+            kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE)
+            and not databases.is_written(record, files, job.began)
         )
-        only_read |= record.mapped and record.mtime_ns / 1e9 < job.began and kind is Kind.PLAIN  # a data set
-        found += _about_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
+        only_read |= (
+            record.mapped and record.mtime_ns / 1e9 < job.began and kind is FileKind.PLAIN
+        )  # a data set
+        found += _check_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
     found += [
         ("volatile-files", f"{place.entries} file(s) in {place.path}")
         for place in places
         if place.volatile
         and not place.guessed
-        and (place.entries or missing_paths.decide(place, None)[0] is Act.REFUSE)
+        and (place.entries or missing_paths.decide(place, None)[0] is FileAction.REFUSE)
     ]
     for place in places:
         try:
-            look(place.path, root)
+            stat_path(place.path, root)
         except ForeignLinkError as error:
             found.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
         except OSError:  # what the running job removes, a restore recreates or reports
@@ -120,103 +129,110 @@ def findings(
     ]
 
 
-def _about_file(
-    record: FileRecord, now: FileNow, kind: Kind, root: Root, *, goes_on: bool, only_read: bool
+def _check_file(
+    record: FileRecord, now: CurrentFile, kind: FileKind, root: Root, *, goes_on: bool, only_read: bool
 ) -> Iterator[tuple[str, str]]:
     """Codes and evidence."""
     if not (record.writable and now.exists and (goes_on or record.carried)):
         if now.mtime_ns != record.mtime_ns:
-            now = observe(record, root)
+            now = inspect_file(record, root)
         decision = decide(record, now, FilePolicy.REWIND, kind)
-        if decision.act is Act.REFUSE:
+        if decision.act is FileAction.REFUSE:
             yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
             return
-    if is_volatile(record.path) and decide(record, FileNow(False), FilePolicy.REFUSE, kind).act is Act.REFUSE:
+    if (
+        is_volatile(record.path)
+        and decide(record, CurrentFile(False), FilePolicy.REFUSE, kind).act is FileAction.REFUSE
+    ):
         yield "volatile-files", f"{record.path}, {record.size} bytes"
     if not goes_on or not record.writable or only_read:
         return
-    if kind in (Kind.DATABASE, Kind.IDLE_SQLITE):
-        yield "database" if kind is Kind.DATABASE else _IDLE_SQLITE, record.path
-    elif kind is Kind.IN_DRAFT_FOLDER or (kind is Kind.DRAFT and not record.carried):
+    if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
+        yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
+    elif kind is FileKind.IN_DRAFT_FOLDER or (kind is FileKind.DRAFT and not record.carried):
         yield "half-written", f"{record.path}, {record.size} bytes"
-    elif kind is not Kind.PLAIN or record.carried or record.append:
+    elif kind is not FileKind.PLAIN or record.carried or record.append:
         return
     elif not record.in_place:
         yield "large-output", f"{record.path}, {record.size} bytes"
     else:
-        yield "written-in-place", f"{record.path}, {record.size} bytes{_outlook(record, now)}"
+        yield "written-in-place", f"{record.path}, {record.size} bytes{_restore_hint(record, now)}"
 
 
-def _outlook(record: FileRecord, now: FileNow) -> str:
+def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
     """What a restore can still do with a file that is written in place and not carried."""
     if record.digest and not record.sampled:
         return "; appending to it does no harm"
-    if not record.times_tell or now.mtime_ns != record.mtime_ns:
+    if not record.mtime_is_reliable or now.mtime_ns != record.mtime_ns:
         return "; it is being written, so only `restore --files keep` would accept it"
     return ""
 
 
-def about_changed(held: Sequence[FileRecord]) -> list[Finding]:
+def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
     """Warnings about open files that come with a container's changes. criu insists on their modes."""
     what, fix = (
         _WARNINGS[NOT_RESTORABLE][0],
         "put the file into the image, or clear the bit with `chmod ug-s`",
     )
-    lines = [f"{r.path}: it would lose its setuid or setgid bit" for r in leading(held) if r.mode & SET_ID]
+    lines = [
+        f"{r.path}: it would lose its setuid or setgid bit" for r in primary_records(held) if r.mode & SET_ID
+    ]
     return [Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix) for line in lines]
 
 
-def about_deleted(images: Path, root: ContainerRoot) -> list[Finding]:
+def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
     """Warnings about files that the node has deleted or replaced in a container's read-only volume. criu
     would have to recreate them there."""
     what, fix = _WARNINGS[NOT_RESTORABLE][0], "start the job again, and don't replace files that it has open"
     found = []
-    for ghost in ghosts.names(images, root):
-        with suppress(OSError), hold(ghost.parent, root) as folder:
+    for ghost in ghosts.temporary_names(images, root):
+        with suppress(OSError), open_path(ghost.parent, root) as folder:
             if os.fstatvfs(folder.fd).f_flag & os.ST_RDONLY:
                 line = f"{str(ghost).rpartition('.cr.')[0]}: it was deleted from a read-only mount"
                 found.append(Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix))
     return found
 
 
-def about_machine(criu: Criu) -> list[Finding]:
+def check_machine(criu: Criu) -> list[Finding]:
     """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
-    found = platform_info.differences(platform_info.facts(criu), criu)
+    found = platform_info.check_compatibility(platform_info.describe_machine(criu), criu)
     return [replace(one, severity=Severity.WARNING) for one in found]
 
 
-def foreseen(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
+def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
     """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
-    files, places, locked = list[FileRecord](), list[Place](), set[str]()
-    container, facts = lookup.of_pid(tree.root.pid), describe.root_facts(tree.root)
+    files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
+    container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
             files += _open_files(member.pid, locked)
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
-                places.append(Place(os.readlink(folder), Need.FOLDER))
+                places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
     found = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
     mappings = {record.path: record for record in files if record.mapped}
     files = [mappings.get(record.path, record) for record in files]
     in_memory = tmpfs_below(root)
-    large = copy_selection.large(files, in_memory, outputs_of(facts.stdio), large_files.budget(carry_size))
-    files = _as_carried(files, copy_selection.small(files, in_memory) + large)
-    files = _as_carried(files, file_evidence.carried_later(files))
-    folders = TemporaryFolders(facts.tmpdir, root, facts.began, facts.uid, {})
+    large = copy_selection.large_files_to_copy(
+        files, in_memory, outputs_of(facts.stdio), large_files.copy_budget(carry_size)
+    )
+    files = _mark_copied(files, copy_selection.small_files(files, in_memory) + large)
+    files = _mark_copied(files, file_evidence.copied_after_pause(files))
+    folders = TemporaryFolderSearch(facts.tmpdir, root, facts.began, facts.uid, {})
     places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
-    places = required_paths.read(places, root, facts.began, files)
+    places = required_paths.inspect_paths(places, root, facts.began, files)
     if isinstance(root, ContainerRoot):
         own = areas.of_container(root)
         files, places = (
-            [r for r in files if not own.cover(r.path)],
-            [p for p in places if not own.cover(p.path)],
+            [r for r in files if not own.is_stored(r.path)],
+            [p for p in places if not own.is_stored(p.path)],
         )
     found += findings(files, places, root, facts, locked, goes_on=goes_on) + folders.findings
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 
 
-def _as_carried(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
+def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
     paths = {record.path for record in chosen}
     return [replace(record, carried="planned") if record.path in paths else record for record in files]
 
@@ -226,10 +242,14 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
     base = procfs.PROC / str(pid)
 
     def record(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
-        if name.startswith("/") and not name.startswith(KERNEL_S_OWN) and not name.endswith(" (deleted)"):
+        if (
+            name.startswith("/")
+            and not name.startswith(KERNEL_FS_PREFIXES)
+            and not name.endswith(" (deleted)")
+        ):
             seen = link.stat()
             if stat.S_ISREG(seen.st_mode):
-                yield with_facts(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), seen)
+                yield with_stat(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), seen)
 
     for d in procfs.descriptors(pid):
         with suppress(OSError):  # closed meanwhile

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import Finding, refusals, together
+from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 
 class RestoreRefusedError(CwError):
@@ -18,7 +18,7 @@ class RestoreRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def refuse(findings: Sequence[Finding]) -> None:
+def raise_if_refused(findings: Sequence[Finding]) -> None:
     """:raises RestoreRefusedError: one of them is a refusal."""
     if bad := refusals(findings):
-        raise RestoreRefusedError(evidence=[str(f) for f in together(bad)])
+        raise RestoreRefusedError(evidence=[str(f) for f in merge_similar(bad)])

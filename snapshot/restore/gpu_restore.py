@@ -1,6 +1,6 @@
 """Restoring one tree whose processes used GPUs: a normal restore, then GPU memory goes back to the GPUs.
 
-The threads are held from before the SIGCONT until :meth:`GpuNodeRestore.release`, which is called once all
+The threads are held from before the SIGCONT until :meth:`GpuTreeRestore.release`, which is called once all
 trees have their memory back: ranks that ran while another can't would be half a job. The GPUs may be
 different ones of the same model.
 """
@@ -15,26 +15,27 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.restore.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.backend import (
+    DriverFeature,
     GpuBackend,
     GpuLostError,
+    GpuProcessStoppedError,
     GpuStepFailedError,
-    GpuWaitsError,
-    Needs,
     NoGpu,
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import Gpu
-from cw_snapshot.snapshot.gpu.pairing import SavedGpu, of_whole_node, pairs
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.pairing import SavedGpu, guess_job_gpus, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore, RestoreRefusedError
-from cw_snapshot.snapshot.timing import UNLOCK, gpu_copy
+from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 
 _THREADS = timedelta(seconds=10)
 
@@ -77,15 +78,15 @@ class GpuDriverTooOldError(RestoreRefusedError):
     code = "gpu-driver-too-old"
 
 
-def refuse_old_driver(*, other_gpus: bool) -> None:
+def check_driver_version(*, other_gpus: bool) -> None:
     """:raises GpuDriverTooOldError: the driver lacks the needed feature."""
-    needs = Needs.OTHER_GPUS if other_gpus else Needs.CHECKPOINTS
-    why, fix = CudaBackend.lacking(needs)
+    needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
+    why, fix = CudaBackend.missing_support(needs)
     if why:
         raise GpuDriverTooOldError(gpus=needs.value, fix=fix, evidence=[why])
 
 
-def _replacements(metadata: Mapping[str, Any], now: Sequence[Gpu]) -> dict[str, str]:
+def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict[str, str]:
     """Which GPU replaces which, by UUID; empty if all stay.
 
     :param now: the GPUs that the restored job may open.
@@ -93,8 +94,8 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[Gpu]) -> dict[str, 
     """
     sizes, own = metadata["gpu"]["bytes"], metadata.get("job_gpus")
     node = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
-    before = of_whole_node(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
-    if (found := pairs(before, now)) is None:
+    before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
+    if (found := pair_gpus(before, now)) is None:
         evidence = [
             f"at the take: {', '.join(gpu.name for gpu in before)}",
             f"here the job may open: {', '.join(gpu.name for gpu in now) or 'none'}",
@@ -103,38 +104,40 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[Gpu]) -> dict[str, 
             used = sum(gpu.needed > 0 for gpu in node)
             evidence.append(f"this older snapshot names all GPUs of its node; {used} held the job's memory")
         raise GpusDifferError(evidence=evidence)
-    if evidence := gpu_inventory.lacking({found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}, now):
+    if evidence := gpu_inventory.shortfalls(
+        {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}, now
+    ):
         raise GpusDifferError(evidence=evidence)
     return found
 
 
-def _refuse_other_rdma(needed: Sequence[str], root: roots.Root) -> None:
+def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
     """:raises RdmaDevicesDifferError: the ranks would find that out only at the end of the restore."""
-    if needed and (here := rdma.offered(root)) is not None and not set(needed) <= set(here):
+    if needed and (here := rdma.available(root)) is not None and not set(needed) <= set(here):
         evidence = [f"at the take: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
         raise RdmaDevicesDifferError(evidence=evidence)
 
 
-class GpuNodeRestore(NodeRestore):
-    """A :class:`NodeRestore` of a tree that used GPUs."""
+class GpuTreeRestore(TreeRestore):
+    """A :class:`TreeRestore` of a tree that used GPUs."""
 
     _pairs: Mapping[str, str] = {}
     _gpu: GpuBackend = NoGpu()
 
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
-    ) -> tuple[list[Finding], list[Decision]]:
-        now = gpu_access.may_open([roots.viewer(self._landing.root)], CudaBackend.inventory())
+    ) -> tuple[list[Finding], list[FileDecision]]:
+        now = gpu_access.may_open([roots.pid_inside(self._landing.root)], CudaBackend.inventory())
         self._pairs = _replacements(self._metadata, now)
-        refuse_old_driver(other_gpus=bool(self._pairs))
-        _refuse_other_rdma(self._metadata.get("rdma_devices", ()), self._landing.root)
+        check_driver_version(other_gpus=bool(self._pairs))
+        _check_rdma_devices(self._metadata.get("rdma_devices", ()), self._landing.root)
         findings, decisions = super().plan(policy, redirect_to)
         if self._pairs:
             told = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items() if old != new)
             findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", told))
         return findings, decisions
 
-    def _let_go(self, restored: tree.Tree) -> None:
+    def _resume(self, restored: tree.Tree) -> None:
         threads = {process["pid"]: process["thread"] for process in self._metadata["gpu"]["processes"]}
         names = [
             f"{member.pid}:{_host_thread(member.pid, threads[member.ns_pid])}"
@@ -146,16 +149,16 @@ class GpuNodeRestore(NodeRestore):
         others = tuple(member for member in restored.members if member.pid not in held)
         try:
             self._gpu.close(_THREADS)
-            super()._let_go(replace(restored, members=others))
-            self._gpu.restore(gpu_copy(sum(self._metadata["gpu"]["bytes"].values())))
+            super()._resume(replace(restored, members=others))
+            self._gpu.restore(gpu_copy_limit(sum(self._metadata["gpu"]["bytes"].values())))
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
 
     def release(self) -> None:
         """:raises GpuNotRestoredError: the release failed; some threads may have run."""
         try:
-            self._gpu.unlock(UNLOCK)
-        except (GpuLostError, GpuWaitsError) as error:
+            self._gpu.unlock(GPU_UNLOCK_LIMIT)
+        except (GpuLostError, GpuProcessStoppedError) as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
         gpu, self._gpu = self._gpu, NoGpu()
         gpu.end()
@@ -171,6 +174,6 @@ def _host_thread(pid: int, thread: int) -> int:
     return next(int(tid) for tid in os.listdir(f"/proc/{pid}/task") if procfs.ns_pid(int(tid)) == thread)
 
 
-def restorer(metadata: Mapping[str, Any]) -> type[NodeRestore]:
+def restore_class(metadata: Mapping[str, Any]) -> type[TreeRestore]:
     """Choose the restorer for this tree."""
-    return GpuNodeRestore if "gpu" in metadata else NodeRestore
+    return GpuTreeRestore if "gpu" in metadata else TreeRestore

@@ -14,12 +14,12 @@ from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
-from cw_snapshot.snapshot.files.container.standby_libraries import RestoredLibraries
+from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore import missing_paths, projected_volumes
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
-from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile, apply, edit_images
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, apply, edit_images
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.special import ghosts, watches
 from cw_snapshot.snapshot.files.take import required_paths
 from cw_snapshot.snapshot.findings import Finding
@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.image_edits import repairs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.libraries.restore import OldLibraries
+from cw_snapshot.snapshot.libraries.restore import LibraryCopies
 from cw_snapshot.snapshot.unix import datagram_peers
 
 
@@ -40,7 +40,7 @@ class RestoredFiles:
     """
 
     def __init__(
-        self, metadata: Mapping[str, Any], access: OwnerAccess, builds: Path | None, old: OldLibraries
+        self, metadata: Mapping[str, Any], access: OwnerAccess, builds: Path | None, old: LibraryCopies
     ) -> None:
         self._old = old
         self._access = access
@@ -53,22 +53,22 @@ class RestoredFiles:
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
         self.records = [FileRecord.from_json(record) for record in metadata["files"]]
-        old.learn(metadata, self.records)
-        self.places = required_paths.of_metadata(metadata)
+        old.add_metadata(metadata, self.records)
+        self.places = required_paths.from_metadata(metadata)
         self._moved: dict[str, str] = {}
-        self._libraries: RestoredLibraries | None = None
+        self._libraries: RestoredStandbyLibraries | None = None
         if isinstance(root, ContainerRoot):
             paths = [r.path for r in self.records if not r.writable] + [p.path for p in self.places]
-            self._libraries = RestoredLibraries(metadata, self.records, root, builds)
+            self._libraries = RestoredStandbyLibraries(metadata, self.records, root, builds)
             moved = self._moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
             self.records = [replace(r, path=moved.get(r.path, r.path)) for r in self.records]
             self.places = [replace(p, path=moved.get(p.path, p.path)) for p in self.places]
-        self.decisions: list[Decision] = []
-        self.place_decisions: list[Decision] = []
+        self.decisions: list[FileDecision] = []
+        self.place_decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
         """Warnings from :meth:`plan`."""
 
-    def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[Decision]:
+    def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[FileDecision]:
         """Decide about every file and place, or raise `FilesDifferError`. Nothing is changed."""
         self._redirect_to = redirect_to
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
@@ -85,35 +85,39 @@ class RestoredFiles:
             root=self._root,
             locked=self._metadata.get(locked_files.KEY),
         )
-        refuse_if_needed(decisions := self.settle(found))
+        refuse_if_needed(decisions := self.complete_decisions(found))
         return decisions
 
-    def settle(self, found: Sequence[Decision], *, only_changes: bool = False) -> list[Decision]:
+    def complete_decisions(
+        self, found: Sequence[FileDecision], *, only_changes: bool = False
+    ) -> list[FileDecision]:
         """Complete the decisions about files with those about libraries, places and the owner's rights.
 
-        :param only_changes: leave the rights to unchanged files to :meth:`opened`.
+        :param only_changes: leave the rights to unchanged files to :meth:`check_paths`.
         """
         access = self._access
-        found = self._old.amend(found) if self._root == ROOT else found
-        self.decisions = access.amend(found, self._redirect_to, only_changes=only_changes)
+        found = self._old.substitute_copies(found) if self._root == ROOT else found
+        self.decisions = access.refuse_denied(found, self._redirect_to, only_changes=only_changes)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
-        self.place_decisions = access.amend(places, only_changes=True)
+        self.place_decisions = access.refuse_denied(places, only_changes=True)
         opens = {} if only_changes else self._metadata.get(access_modes.KEY, {})
         refused = [*access.refusals(opens), *recreated_files.refusals(self.places, access)]
         return [*self.decisions, *self.place_decisions, *refused]
 
     @property
-    def made(self) -> list[FileRecord]:
+    def created_files(self) -> list[FileRecord]:
         """The job's files that the plan creates."""
-        return [d.record for d in self.decisions if d.creates and not d.record.our_launcher]
+        return [d.record for d in self.decisions if d.creates and not d.record.is_own_binary]
 
-    def locked(self, held: Iterable[held_locks.Lock]) -> list[Finding]:
+    def lock_conflicts(self, held: Iterable[held_locks.JobFileLock]) -> list[Finding]:
         """Refusals about the job's locks that others have. Nobody has one on a copy in another folder."""
-        copied = {d.record.path for d in self.decisions if d.act in (Act.REDIRECT, Act.OLD_COPY)}
+        copied = {
+            d.record.path for d in self.decisions if d.act in (FileAction.REDIRECT, FileAction.OLD_COPY)
+        }
         return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
 
     def prepare(
-        self, images: Path, pour: PourFile, *, tag: str, tree: int, own: Path, notes: list[str]
+        self, images: Path, pour: WriteStoredFile, *, tag: str, tree: int, own: Path, notes: list[str]
     ) -> None:
         """Carry out the plan and adapt the images to it; see :func:`.files.restore.apply`.
 
@@ -123,7 +127,7 @@ class RestoredFiles:
         if (
             access.who and access_modes.KEY not in self._metadata
         ):  # an older snapshot's plan knows only its files
-            refuse_if_needed(access.refusals(access_modes.of_others(images)))
+            refuse_if_needed(access.refusals(access_modes.of_non_regular_files(images)))
 
         def from_store(record: FileRecord, target: int) -> None:
             with as_ourselves():
@@ -131,10 +135,15 @@ class RestoredFiles:
 
         def change(*, theirs: bool) -> dict[int, ImageEdit]:
             files, places = (
-                [d for d in decisions if d.act not in (Act.USE, Act.OLD_COPY) and access.makes(d) == theirs]
+                [
+                    d
+                    for d in decisions
+                    if d.act not in (FileAction.USE, FileAction.OLD_COPY)
+                    and access.owner_applies(d) == theirs
+                ]
                 for decisions in (self.decisions, self.place_decisions)
             )
-            missing_paths.make(self.places, places, notes, root)
+            missing_paths.create_missing(self.places, places, notes, root)
             to = self._redirect_to
             return apply(files, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root)
 
@@ -143,24 +152,24 @@ class RestoredFiles:
             self._changes.write(pour, tag, notes)
             self.records = [self._changes.as_written(record) for record in self.records]
         projected_volumes.rename(images, self._moved)
-        ghosts.set_apart(images, tree)
+        ghosts.make_names_unique(images, tree)
         self._remade = recreated_files.RecreatedFiles(images, access, own)
-        self._remade.fit()
-        self._ghosts = ghosts.names(images, root)
+        self._remade.adapt_images()
+        self._ghosts = ghosts.temporary_names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
         edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
-        self._old.supply(self.decisions, pour, images)
+        self._old.write_copies(self.decisions, pour, images)
         notes += repairs.before_restore(images, root)
-        self._stand_ins = watches.stand_ins(images, root)
-        missing_paths.forget_modes(images)
+        self._stand_ins = watches.substitutes(images, root)
+        missing_paths.clear_modes(images)
         self._collectors = datagram_peers.disconnect(images)
         if isinstance(root, ContainerRoot):
             missing_paths.resolve_socket_names(images, root)
 
-    def opened(self, images: Path) -> OpenedFiles:
+    def check_paths(self, images: Path) -> OpenedFiles:
         """Check the names just before criu opens them."""
         assert self._remade is not None
-        self._remade.instruct()
+        self._remade.write_instructions()
         return OpenedFiles(images, self.records, self._access)
 
     def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:

@@ -31,7 +31,7 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import lsm, rights, symlink_ban
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
-from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.network.netns import network_at
 from cw_snapshot.snapshot.preflight.machine import label_findings
@@ -57,7 +57,7 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def _misplaced(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
+def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
     """The refusal of a container's job on the host, or of the host's in a container."""
     if (then := metadata.get("container")) and into is None:
         what = "the job ran in a container; here it would have the node's files and no limits"
@@ -69,7 +69,7 @@ def _misplaced(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Fi
     return []
 
 
-class Landing:
+class RestoreTarget:
     """Beside us. A restore calls the methods in the order they are defined.
 
     :param refusals: why the tree can't land here.
@@ -94,32 +94,34 @@ class Landing:
 
     def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
         """As :func:`privileges.of_plan`."""
-        return privileges.of_plan(metadata, made, owner)
+        return privileges.needed_by_plan(metadata, made, owner)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
         """As :func:`privileges.of_images`."""
-        return privileges.of_images(folder, owner)
+        return privileges.needed_by_images(folder, owner)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
         """Fit the images to the rights of this place. Returns refusals, whatever the metadata has said."""
         return list(self._refusals)
 
-    def adapt(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
+    def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
         """Fit the images to cw-init. Returns the numbers of the streams that criu inherits, by its keys."""
         return skeleton.pipes_to_log(folder, stdio)
 
-    def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
+    def start_restorer(
+        self, criu: Criu, folder: Path, **options: Any
+    ) -> tuple[LaunchedTree, CriuSession, int]:
         """As :func:`launch.start_restorer`."""
         return launch.start_restorer(criu, folder, **options)
 
-    def admit(self, session: CriuSession, launched: Launched, limit: timedelta) -> None:
+    def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
         """After the request, lead criu to where it makes the first task."""
 
-    def rebuilt(self, init: int, root: int) -> None:
+    def after_rebuild(self, init: int, root: int) -> None:
         """At post-restore, when criu has opened everything."""
 
 
-class ContainerLanding(Landing):
+class ContainerTarget(RestoreTarget):
     """A placeholder's namespaces and rights, as they are now.
 
     Every method raises :class:`PlaceholderUnusableError` if the placeholder has exited.
@@ -167,34 +169,38 @@ class ContainerLanding(Landing):
 
     def findings(self) -> list[Finding]:
         with self._step("inspecting it"), self._descriptors():
-            found = preflight_checks.obstacles(self._into.pid)
+            found = preflight_checks.hard_refusals(self._into.pid)
             found += label_findings.of_container(self._into.pid)
-        found += confinement.beyond_us(self._then["needs"], rights.of_process(os.getpid()))
-        return [*found, *self._differences(), *confinement.findings(self._then["needs"], self._rights)]
+        found += confinement.check_own_capabilities(self._then["needs"], rights.of_process(os.getpid()))
+        return [
+            *found,
+            *self._differences(),
+            *confinement.check_container_rights(self._then["needs"], self._rights),
+        ]
 
     def _differences(self) -> Iterator[Finding]:
         then, now = self._then, self.container.to_json()
         if then["image_digest"] and now["image_digest"] and then["image_digest"] != now["image_digest"]:
             told = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (then, now))
             yield _refuse("image", "the container has another image", told, "start it from the old digest")
-        yield from mount_checks.missing(then, self._held, self.container, self.root)
+        yield from mount_checks.check_volumes(then, self._held, self.container, self.root)
 
     def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
         with self._step("inspecting it"):
             traces = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
         lines = ["the container has CAP_SYS_PTRACE, and could take over criu"] if traces else []
-        return lines + privileges.of_files(made, self._rights.uid)
+        return lines + privileges.needed_by_files(made, self._rights.uid)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
-        return privileges.of_images(folder, 0)  # only files: the tasks are confined instead
+        return privileges.needed_by_images(folder, 0)  # only files: the tasks are confined instead
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
         with self._step("reading its seccomp filters"):
             filters = rights.seccomp_filters(self._into.pid, limit)
         confinement.tighten(folder, self._rights, filters, None if self._inherits_label else self._label)
-        return confinement.findings(confinement.needs(folder), self._rights)
+        return confinement.check_container_rights(confinement.required_rights(folder), self._rights)
 
-    def adapt(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
+    def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
         if images.tasks(folder)[0].ns_pid == 1:
             # criu makes the namespaces in which the root differed from the criu that dumped it
             # (criu/pstree.c, prepare_pstree_kobj_ids).
@@ -218,16 +224,18 @@ class ContainerLanding(Landing):
                     "placeholder": [process],
                     "mounts": [self._spaces["mnt"].fileno()],
                     "join": [self._spaces[kind].fileno() for kind in _JOINED],
-                    "stdio": [kept(_fetch(process, fd)) for fd in range(3)],
+                    "stdio": [kept(_copy_descriptor(process, fd)) for fd in range(3)],
                 }
                 if self._into.tether >= 0:
-                    given["tether"] = [tether := kept(_fetch(process, self._into.tether))]
+                    given["tether"] = [tether := kept(_copy_descriptor(process, self._into.tether))]
                     if not _is_tether(tether):
                         why = f"its fd {self._into.tether} is not one of a pair of SOCK_SEQPACKET sockets"
                         raise PlaceholderUnusableError(pid=self._into.pid, why=why)
             yield given
 
-    def start_restorer(self, criu: Criu, folder: Path, **options: Any) -> tuple[Launched, CriuSession, int]:
+    def start_restorer(
+        self, criu: Criu, folder: Path, **options: Any
+    ) -> tuple[LaunchedTree, CriuSession, int]:
         with self._step("inspecting it"):
             options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
         with self._descriptors() as given:
@@ -247,10 +255,10 @@ class ContainerLanding(Landing):
         if has_nodes_root(init) or not (procfs.PROC / str(init) / "root").samefile(self.root):
             raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
 
-    def admit(self, session: CriuSession, launched: Launched, limit: timedelta) -> None:
+    def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
         """The cgroups come last: their device rules would falsify what criu finds out about the kernel, and
         caches for the whole node."""
-        session.until("pre-restore", limit)
+        session.run_until("pre-restore", limit)
         with self._step("joining its cgroups"):
             criu = launch.host_pid(launched.init, launched.command)
             if procfs.namespace(criu, "mnt") != procfs.namespace(launched.init, "mnt"):
@@ -260,20 +268,20 @@ class ContainerLanding(Landing):
             cgroups.join(self._into.pid, (launched.init, criu))
         session.answer(True)
 
-    def rebuilt(self, init: int, root: int) -> None:
+    def after_rebuild(self, init: int, root: int) -> None:
         with self._step("allowing symbolic links"):
             for pid in (init, root):
                 symlink_ban.apply(pid, ban=False)
 
 
-def landing_of(metadata: Mapping[str, Any], into: Placeholder | None) -> Landing:
+def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> RestoreTarget:
     """:raises PlaceholderUnusableError: it has exited, or is in no container."""
     if into is not None and "container" in metadata:
-        return ContainerLanding(into, metadata["container"], mount_checks.held_paths(metadata))
-    return Landing(_misplaced(metadata, into))
+        return ContainerTarget(into, metadata["container"], mount_checks.paths_in_use(metadata))
+    return RestoreTarget(_check_target_kind(metadata, into))
 
 
-def _fetch(process: int, fd: int) -> int:
+def _copy_descriptor(process: int, fd: int) -> int:
     """A copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
     copy: int = _LIBC.syscall(_PIDFD_GETFD, process, fd, 0)
     if copy >= 0:

@@ -30,10 +30,10 @@ from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.criu.options import restore_options
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.descriptors import locks, needs, node_findings, posix_locks
-from cw_snapshot.snapshot.files.access.access_modes import given_of
+from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-from cw_snapshot.snapshot.files.restore.file_changes import PourFile
-from cw_snapshot.snapshot.files.restore.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
+from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard
@@ -43,38 +43,37 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.launch import (
     OFFERED_STDIO,
-    Launched,
-    end_tree,
+    LaunchedTree,
     host_pid,
+    kill_tree,
     restored_tree,
     stopped_tree,
-    wait_gone,
+    wait_for_exit,
 )
-from cw_snapshot.snapshot.libraries.restore import OldLibraries, missed_updates
+from cw_snapshot.snapshot.libraries.restore import LibraryCopies, missed_updates
 from cw_snapshot.snapshot.memory.pages import ProcessSink
 from cw_snapshot.snapshot.memory.staging import mappings
 from cw_snapshot.snapshot.memory.staging.family_staging import StagedFamily
-from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.snapshot.metadata import platform_info, privileges
 from cw_snapshot.snapshot.metadata.describe import init_variables
 from cw_snapshot.snapshot.network import bound_ports
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.addresses import AddressMap, rewrite
 from cw_snapshot.snapshot.output import log_pipe
-from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
-from cw_snapshot.snapshot.restore.errors import refuse as _refuse
+from cw_snapshot.snapshot.restore.errors import raise_if_refused as _refuse
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
-from cw_snapshot.snapshot.restore.target import landing_of
+from cw_snapshot.snapshot.restore.target import restore_target
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.snapshot.timing import RestoreLimits
-from cw_snapshot.snapshot.tuning.inherited import PLAIN, Inherited
-from cw_snapshot.snapshot.tuning.restore import PlacingSink, RestoredTuning
+from cw_snapshot.snapshot.tuning.inherited import DEFAULT_SETTINGS, InheritedSettings
+from cw_snapshot.snapshot.tuning.restore import NumaPlacingSink, RestoredTuning
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _NOWHERE = Path(os.devnull)
 
 
-class NodeRestore:
+class TreeRestore:
     """One restore of one tree.
 
     :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
@@ -115,18 +114,18 @@ class NodeRestore:
         into: Placeholder | None = None,
         builds: Path | None = None,
         caller: int = 0,
-        inherited: Inherited | None = PLAIN,
+        inherited: InheritedSettings | None = DEFAULT_SETTINGS,
     ) -> None:
         self._builds, self._giver = builds, into.pid if into else caller
-        self._landing = landing_of(metadata, into)
-        self._old = OldLibraries(status.parent)
+        self._landing = restore_target(metadata, into)
+        self._old = LibraryCopies(status.parent)
         self._table = table
         self._until, self._inherited = until, inherited
         self._user = user
         self._trust = trust
-        self._metadata, given = metadata, given_of(metadata, by_pid=user is None)
+        self._metadata, given = metadata, given_streams_in_metadata(metadata, by_pid=user is None)
         self._access = OwnerAccess(self._landing.root, self.owner, given, log, trust=trust)
-        self._describe(metadata)
+        self._load_metadata(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
         """Maps the pids in the images to pids in our namespace."""
@@ -145,15 +144,15 @@ class NodeRestore:
         self._status = status
         self._image_sinks: list[FileSink] = []
         self._sinks: dict[int, ProcessSink] = {}
-        self._staging: Staging | None = None
+        self._staging: PageStaging | None = None
         self._images_fd = -1
         self._session: CriuSession | None = None
-        self.launched: Launched | None = None
+        self.launched: LaunchedTree | None = None
         self.notes: list[str] = []
         self.uses_log = False
         """Whether `log` receives output that used to go to a pipe outside the tree."""
 
-    def _describe(self, metadata: Mapping[str, Any]) -> None:
+    def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.owner, trust=self._trust)
@@ -175,25 +174,27 @@ class NodeRestore:
         """The uid of the job's recorded owner."""
         return privileges.owner_of(self._metadata, self._user)
 
-    def _need_trust(self, lines: Sequence[str]) -> None:
+    def _require_trust(self, lines: Sequence[str]) -> None:
         if lines and not self._trust:
             raise privileges.NotTrustedError(owner=self.owner, evidence=sorted(set(lines)))
 
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
-    ) -> tuple[list[Finding], list[Decision]]:
+    ) -> tuple[list[Finding], list[FileDecision]]:
         """Return the plan, or raise :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
         _refuse(findings := self._landing.findings())
-        findings += platform_info.differences(self._metadata["platform"], self._criu)
+        findings += platform_info.check_compatibility(self._metadata["platform"], self._criu)
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
-        needed = needs.of_metadata(self._metadata)
+        needed = needs.from_metadata(self._metadata)
         with self._landing.network():
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
             findings += node_findings.findings(needed, self._landing.root)
-        _refuse([*findings, *locks.leased(self._files.records, self._landing.root)])
+        _refuse([*findings, *locks.lease_findings(self._files.records, self._landing.root)])
         decisions = self._files.plan(policy, redirect_to, str(self._output))
-        _refuse(self._files.locked(needed.locks))
-        self._need_trust(self._landing.plan_needs_trust(self._metadata, self._files.made, self.owner))
+        _refuse(self._files.lock_conflicts(needed.locks))
+        self._require_trust(
+            self._landing.plan_needs_trust(self._metadata, self._files.created_files, self.owner)
+        )
         return findings + self.tuning.findings + self._files.findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
@@ -212,9 +213,9 @@ class NodeRestore:
         while self._sinks:
             self._sinks.popitem()[1].close()
 
-    def start(self) -> Staging:
+    def start(self) -> PageStaging:
         """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
-        staging = self._staging = Staging(mappings.lay_out(self.images), self._criu)
+        staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
         if why := staging.obstacle:
@@ -225,14 +226,14 @@ class NodeRestore:
     def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
         """After :meth:`prepare`, start criu and stage families that :meth:`image_sinks` was not given."""
         made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
-        if self._landing.stages and not mappings.obstacle(self._criu):
-            self._staging = Staging([w for family in made.values() for w in family.windows], self._criu)
+        if self._landing.stages and not mappings.why_unavailable(self._criu):
+            self._staging = PageStaging([w for family in made.values() for w in family.windows], self._criu)
             self._launch(skeleton.pid_floor)
             for family in made.values():
                 family.staging = None if self._staging.obstacle else self._staging
         yield made
         for family in made.values():
-            family.hand_out()
+            family.share_with_members()
 
     def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
         assert self._guard is not None, "image_sinks() comes first"
@@ -248,39 +249,41 @@ class NodeRestore:
             inherited=self._inherited,
             steps=self._staging.table.fd if self._staging else None,
         )
-        self._guard.root(self.launched.init)
+        self._guard.record_root(self.launched.init)
         if self._staging:
             self._session.warm_up(self._limits.skeleton)
             self._staging.attach(host_pid(self.launched.init, self.launched.command))
         return self._session
 
-    def renew(self, metadata: Mapping[str, Any]) -> None:
+    def discard_images(self, metadata: Mapping[str, Any]) -> None:
         """Drop the images, to make room for later ones of the same tree. Staged pages stay."""
         self._close_sinks()
         skeleton.remove_images(self.images)
-        self._describe(metadata)
+        self._load_metadata(metadata)
 
-    def prepare(self, pour: PourFile, tag: str) -> None:
+    def prepare(self, pour: WriteStoredFile, tag: str) -> None:
         """Repair the job's files and adapt the images to them."""
         self._close_sinks()
-        self._need_trust(self._landing.images_need_trust(self.images, self.owner))
+        self._require_trust(self._landing.images_need_trust(self.images, self.owner))
         _refuse(self._landing.confine(self.images, self._limits.go))
-        _refuse(self._files.locked(locks.imaged(self.images)))  # an older snapshot's plan knows none
+        _refuse(
+            self._files.lock_conflicts(locks.from_images(self.images))
+        )  # an older snapshot's plan knows none
         with self._landing.network():
-            _refuse(self._kernel.adapt(self.images, self.notes))
+            _refuse(self._kernel.adapt_images(self.images, self.notes))
         own = self._status.parent
         self._to_log = log_pipe.to_pipe(self.images, self._output) if self._landing.logs else {}
         self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
-        skeleton.forget_death_signal(self.images)
-        skeleton.come_back_stopped(self.images)
+        skeleton.clear_death_signal(self.images)
+        skeleton.mark_stopped(self.images)
         rewrite(self.images, self._addresses)
 
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
-        opened = self._files.opened(self.images)
-        pipes = self._landing.adapt(self.images, self._metadata["stdio"])
+        opened = self._files.check_paths(self.images)
+        pipes = self._landing.adapt_images(self.images, self._metadata["stdio"])
         self.uses_log = self._landing.logs and any(pipes.values())
-        skeleton.list_pages_of_all(self.images)
+        skeleton.add_missing_pagemap_entries(self.images)
         session = self._session or self._launch(skeleton.pid_floor)
         with self._landing.network():  # after the launch: the guard looks for the lock where cw-init is
             self._lock()
@@ -290,37 +293,39 @@ class NodeRestore:
         shell_job = self._metadata["shell_job"]
         options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
         layouts = skeleton.layouts(self.images)
-        log_pipe.hand_over(self._output, self.owner)
+        log_pipe.give_to_owner(self._output, self.owner)
         for pipe, fd in (pipes | self._to_log).items():
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         if self._staging:
             self._staging.seal(self.images, layouts)
         session.wait_warm(self._limits.skeleton)
-        _refuse(self._files.locked(locks.imaged(self.images)))  # once more: criu would wait for them
+        _refuse(
+            self._files.lock_conflicts(locks.from_images(self.images))
+        )  # once more: criu would wait for them
         session.request("RESTORE", options)
         try:
-            self._landing.admit(session, self.launched, self._limits.skeleton)
-            session.until("post-restore", self._limits.skeleton)
+            self._landing.after_request(session, self.launched, self._limits.skeleton)
+            session.run_until("post-restore", self._limits.skeleton)
         finally:
             if self._staging:  # criu only knows that a task exited
                 self._staging.table.check(complete=False)
         restored = restored_tree(self.launched, self.images)
         self._pids = {m.ns_pid: m.pid for m in restored.members}
-        skeleton.refuse_strays(layouts, self._pids)
+        skeleton.check_no_stray_tasks(layouts, self._pids)
         opened.check(self._pids)
-        self._landing.rebuilt(self.launched.init, restored.root.pid)
+        self._landing.after_rebuild(self.launched.init, restored.root.pid)
         self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
         if self._staging:
-            self._staging.hold(self._sinks)
+            self._staging.attach_processes(self._sinks)
 
     def _lock(self) -> None:
         assert self._guard is not None, "image_sinks() comes first"
-        self._guard.table(images.run_id(self.images))
+        self._guard.record_criu_table(images.run_id(self.images))
         self._locked = True
         if self._table:
-            self._guard.lock_table(self._table)
+            self._guard.record_lock_table(self._table)
         network_lock.lock(self.images, self._table)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
@@ -338,12 +343,12 @@ class NodeRestore:
                 network_lock.unlock(self.images)
         self._locked = False
 
-    def sinks(self) -> dict[str, PlacingSink]:
+    def sinks(self) -> dict[str, NumaPlacingSink]:
         """Where the pages of each process go, by stream name."""
-        return {f"pages/{pid}": PlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
+        return {f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
-        """After :meth:`skeleton`, complete the memory from the staging; see :meth:`Staging.fill`."""
+        """After :meth:`skeleton`, complete the memory from the staging; see :meth:`PageStaging.fill`."""
         if self._staging:
             self._staging.fill(runs)
 
@@ -359,34 +364,34 @@ class NodeRestore:
         if self._kernel.deferred:
             self._kernel.reopen(stopped_tree(self.launched, self.images, self._limits.go), self._limits.go)
         restored = stopped_tree(self.launched, self.images, self._limits.go)
-        self.notes += posix_locks.take_again(self.images, restored.living, self._limits.go)
+        self.notes += posix_locks.reacquire(self.images, restored.living, self._limits.go)
         self.notes += self.tuning.apply(self.launched.init, restored, self._limits.go)
         return restored
 
-    def hand_over(self) -> None:
-        """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardActedError`."""
+    def dismiss_guard(self) -> None:
+        """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardTookOverError`."""
         assert self._guard is not None
-        self._guard.went()
-        self._guard.refuse_if_acted()
+        self._guard.record_resumed()
+        self._guard.raise_if_took_over()
 
     def go(self) -> int:
         """Let the job run. Returns the pid of its root as we see it."""
         restored = self.detach()
-        self._let_go(restored)
+        self._resume(restored)
         self._went = True
         return restored.root.pid
 
     def release(self) -> None:
         """After :meth:`go` on all trees, resume anything that waited for the others. A no-op here."""
 
-    def _let_go(self, restored: tree.Tree) -> None:
+    def _resume(self, restored: tree.Tree) -> None:
         stopped_before = {m.pid for m in restored.living if m.ns_pid in self._metadata["stopped_before"]}
-        tree.go(restored.members, frozenset(stopped_before))
+        tree.resume(restored.members, frozenset(stopped_before))
 
     def end(self) -> None:
         """Remove the work files; the job is not touched. Until then the guard would kill it."""
         if self._went and self._guard is not None:
-            self._guard.went()
+            self._guard.record_resumed()
         self._files.end(went=self._went)
         if self._session is not None:
             self._session.close()
@@ -408,8 +413,8 @@ class NodeRestore:
             if self._table and self._locked:  # the connections live on at the source
                 with suppress(CwError, OSError):
                     network_lock.close_silently(self._table, list(self._pids.values()))
-            end_tree(self.launched)
-            wait_gone(self.launched, self._limits.go)
+            kill_tree(self.launched)
+            wait_for_exit(self.launched, self._limits.go)
         if self._locked:
             with suppress(network_lock.NetworkLockFailedError):
                 self.unlock()

@@ -22,14 +22,14 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute
 from cw_snapshot.snapshot.files.restore import missing_paths
-from cw_snapshot.snapshot.files.restore.file_changes import PourFile
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.image_edits import skeleton
-from cw_snapshot.snapshot.kernel.access.trusted_paths import look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
-from cw_snapshot.snapshot.restore.gpu_restore import restorer
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.restore.gpu_restore import restore_class
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
@@ -47,20 +47,20 @@ class RestoreNeedsRootError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def restorer_for(
+def restore_class_for(
     uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
-) -> type[NodeRestore]:
+) -> type[TreeRestore]:
     """Choose the restorer for a tree that this ordinary user asks for; None for root.
 
     :param groups: those that the user's command has.
     """
-    usual = restorer(metadata)
+    usual = restore_class(metadata)
     return (
-        usual if uid is None else type("UsersRestore", (_UsersRestore, usual), {"uid": uid, "groups": groups})
+        usual if uid is None else type("UsersRestore", (_UserRestore, usual), {"uid": uid, "groups": groups})
     )
 
 
-class _UsersRestore(NodeRestore):
+class _UserRestore(TreeRestore):
     uid: int
     groups: Collection[int]
 
@@ -68,17 +68,17 @@ class _UsersRestore(NodeRestore):
     def owner(self) -> int:
         return self.uid
 
-    def _describe(self, metadata: Mapping[str, Any]) -> None:
+    def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
         if who := self._access.who:  # after `sg`, the command may have a group that the account lacks
             self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
-        super()._describe(metadata)  # no setting lets a user have root open the kernel's files
+        super()._load_metadata(metadata)  # no setting lets a user have root open the kernel's files
         self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.uid, trust=False)
 
-    def prepare(self, pour: PourFile, tag: str) -> None:
+    def prepare(self, pour: WriteStoredFile, tag: str) -> None:
         self._close_sinks()
-        found = {*_of_tasks(self.images, self.uid, self.groups), *_of_files(self.images)}
+        found = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
         with suppress(FileNotFoundError):
-            if (log := look(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
+            if (log := stat_path(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
                 found.add(f"{self._output} is the log of another job now")
         if found:
             raise RestoreNeedsRootError(evidence=sorted(found))
@@ -91,11 +91,11 @@ class _UsersRestore(NodeRestore):
             session.warm_up(self._limits.skeleton)
         session.wait_warm(self._limits.skeleton)  # it has loaded its libraries, which takes links
         assert self.launched is not None
-        with _without_links(self.launched.init):
+        with _symlinks_banned(self.launched.init):
             super().skeleton()
 
 
-def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
+def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
     """An old snapshot must not bring back a group that its owner has left."""
     try:
         user = pwd.getpwuid(uid)
@@ -111,17 +111,20 @@ def _of_tasks(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
                     yield f"a process is in group {gid}, and {user.pw_name} is not (after `sg`, use it again)"
 
 
-def _of_files(folder: Path) -> Iterator[str]:
-    deleted = ghosts.numbers(folder)
+def _descriptor_problems(folder: Path) -> Iterator[str]:
+    deleted = ghosts.ghost_ids(folder)
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
             yield f"the job holds a special descriptor (criu's {kind})"
-        if entry.id in deleted and stat.S_IFMT(ghosts.head(folder, deleted[entry.id]).mode) not in _REMADE:
+        if (
+            entry.id in deleted
+            and stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode) not in _REMADE
+        ):
             yield f"{absolute(entry.reg.name)} is deleted, and no file, folder or FIFO"
 
 
 @contextmanager
-def _without_links(pid: int) -> Iterator[None]:
+def _symlinks_banned(pid: int) -> Iterator[None]:
     """No symbolic link works in a process's mount namespace, but those in /proc, which criu needs. After an
     error it stays so."""
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())

@@ -34,7 +34,7 @@ _CRIO_NAME = re.compile(r"k8s_([^_]+)_([^_]+)_([^_]+)_[^_]+_\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class Monitor:
+class RuntimeMonitor:
     """A process of the runtime, outside the container."""
 
     pid: int
@@ -49,7 +49,7 @@ class Monitor:
 
     def resolve(self, path: str | Path) -> str:
         """One of its paths without symbolic links, which would lead out of :attr:`root`."""
-        with trusted_paths.hold(path, self.root) as held:
+        with trusted_paths.open_path(path, self.root) as held:
             return os.readlink(f"/proc/self/fd/{held.fd}")
 
     def read(self, path: str | Path) -> Any:
@@ -57,7 +57,7 @@ class Monitor:
 
         :raises PermissionError: a user could have written it.
         """
-        with trusted_paths.hold(path, self.root) as held:
+        with trusted_paths.open_path(path, self.root) as held:
             seen = held.stat
             if seen.st_uid or seen.st_mode & stat.S_IWOTH or not stat.S_ISREG(seen.st_mode):
                 raise PermissionError(errno.EPERM, "not a file that only root can write", str(path))
@@ -65,14 +65,14 @@ class Monitor:
 
 
 @dataclass(frozen=True, slots=True)
-class Bundle:
+class OciBundle:
     """A running container, as far as is cheap to know. The fields are those of `Container`."""
 
     runtime: str
     id: str
     name: str
     init: int
-    monitor: Monitor
+    monitor: RuntimeMonitor
     folder: Path
     """As the monitor sees it."""
     config: dict[str, Any]
@@ -82,15 +82,15 @@ class Bundle:
     namespace: str = ""
 
 
-def running() -> list[Bundle]:
+def running() -> list[OciBundle]:
     """All containers but the pods' pause containers. Reads one link for each process of the machine."""
-    found: list[Bundle] = []
+    found: list[OciBundle] = []
     for name in filter(str.isdigit, os.listdir(PROC)):
         with suppress(*UNREADABLE):
             program = program_of(int(name))
             if (program == "conmon" or program.startswith(_SHIM)) and _is_root(int(name)):
                 words = os.fsdecode((PROC / name / "cmdline").read_bytes()).split("\0")
-                monitor = Monitor(int(name), dict(reversed(list(pairwise(words)))))
+                monitor = RuntimeMonitor(int(name), dict(reversed(list(pairwise(words)))))
                 found += _of_conmon(monitor) if program == "conmon" else _of_shim(monitor)
     with suppress(OSError):
         found += _of_runc({bundle.id for bundle in found})
@@ -111,17 +111,17 @@ def _is_root(pid: int) -> bool:
     )
 
 
-def _of_conmon(monitor: Monitor) -> Iterator[Bundle]:
+def _of_conmon(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
     options = monitor.options
     if "--exec-process-spec" in options:
         return
     init, folder = monitor.read(options["-p"]), Path(options["-b"])
     if procfs.read_stat(init).ppid == monitor.pid:
         config = monitor.read(folder / "config.json")
-        yield named(Bundle("podman", options["-c"], options["-n"], init, monitor, folder, config))
+        yield with_names(OciBundle("podman", options["-c"], options["-n"], init, monitor, folder, config))
 
 
-def _of_shim(monitor: Monitor) -> Iterator[Bundle]:
+def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
     """One shim serves a whole pod. It runs in its first container's bundle, and the others lie beside it."""
     bundles = (PROC / str(monitor.pid) / "cwd").readlink().parent
     children = procfs.children(monitor.pid)
@@ -134,22 +134,22 @@ def _of_shim(monitor: Monitor) -> Iterator[Bundle]:
             # The bundle of a container that has ended may name a pid that is in use again.
             group = config.get("annotations", {}).get(f"{_CRI}sandbox-id")
             if monitor.options["-id"] in (name, group):
-                yield named(Bundle("containerd", name, name, init, monitor, bundles / name, config))
+                yield with_names(OciBundle("containerd", name, name, init, monitor, bundles / name, config))
 
 
-def _of_runc(claimed: set[str]) -> Iterator[Bundle]:
+def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
     """runc alone leaves no monitor, so only its default state folder tells."""
-    us = Monitor(os.getpid(), {})
+    us = RuntimeMonitor(os.getpid(), {})
     for name in set(os.listdir(_RUNC_STATE)) - claimed:
         with suppress(*UNREADABLE):
             state = us.read(_RUNC_STATE / name / "state.json")
             init = state["init_process_pid"]
             if procfs.read_stat(init).starttime == state["init_process_start"]:
                 folder = Path(dict(label.split("=", 1) for label in state["config"]["labels"])["bundle"])
-                yield Bundle("runc", name, name, init, us, folder, us.read(folder / "config.json"))
+                yield OciBundle("runc", name, name, init, us, folder, us.read(folder / "config.json"))
 
 
-def named(bundle: Bundle) -> Bundle:
+def with_names(bundle: OciBundle) -> OciBundle:
     """Tell apart the runtimes that share a monitor, and add the names that users know; a pause container
     gets none.
 
@@ -179,7 +179,7 @@ def named(bundle: Bundle) -> Bundle:
     return replace(bundle, name=notes.get("nerdctl/name") or bundle.id)
 
 
-def docker_record(bundle: Bundle) -> dict[str, Any]:
+def docker_record(bundle: OciBundle) -> dict[str, Any]:
     """Docker's record of a container, which lies beside the files that it mounts into /etc."""
     for mount in bundle.config.get("mounts", ()):
         folder = Path(mount.get("source", "")).parent

@@ -10,15 +10,15 @@ from typing import Any
 
 from cw_snapshot.snapshot.kernel import mounts, procfs
 from cw_snapshot.snapshot.runtimes import containerd
-from cw_snapshot.snapshot.runtimes.bundles import Bundle, docker_record
+from cw_snapshot.snapshot.runtimes.bundles import OciBundle, docker_record
 from cw_snapshot.snapshot.runtimes.container import Container, Volume
-from cw_snapshot.snapshot.runtimes.injected_files import is_runtimes_mount
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 _CPU_PERIOD = 100_000
 """Microseconds; the kernel's default."""
 
 
-def describe(bundle: Bundle) -> Container:
+def describe(bundle: OciBundle) -> Container:
     """Raises one of `bundles.UNREADABLE` if the container has ended or its runtime doesn't answer."""
     image, digest = _image(bundle)
     return Container(
@@ -53,7 +53,7 @@ def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
     for mount in config.get("mounts", ()):
         options = {mount.get("type"), *mount.get("options", ())}
         point = os.path.normpath("/" + mount["destination"].lstrip("/"))
-        if options & {"bind", "rbind"} and not is_runtimes_mount(point):
+        if options & {"bind", "rbind"} and not is_runtime_mount(point):
             found[point] = Volume(point, mount["source"], "ro" in options)
     return tuple(found[point] for point in sorted(found))
 
@@ -69,7 +69,7 @@ def limits(config: dict[str, Any]) -> dict[str, float]:
     return {name: value for name, value in found.items() if value > 0}
 
 
-def _upper(bundle: Bundle) -> Path | None:
+def _upper(bundle: OciBundle) -> Path | None:
     """From the monitor's mounts: a container can mount an overlay of its own, with any words for options."""
     monitor = bundle.monitor
     mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
@@ -79,7 +79,7 @@ def _upper(bundle: Bundle) -> Path | None:
     return monitor.root / monitor.resolve(Path(mount.point).parent.parent / mount.upper).lstrip("/")
 
 
-def _image(bundle: Bundle) -> tuple[str, str]:
+def _image(bundle: OciBundle) -> tuple[str, str]:
     monitor = bundle.monitor
     if bundle.runtime == "containerd":
         socket = monitor.root / monitor.resolve(monitor.options["-address"]).lstrip("/")

@@ -49,12 +49,12 @@ _LINKER_CACHES = _any_of(r"/etc/ld\.so\.cache|/var/cache/ldconfig/aux-cache|/etc
 _LINKER_INPUTS = _any_of(r"/etc/ld\.so\.conf(\.d/[^/]+)?|.*/lib[^/]+\.so[.\d]*")
 
 
-def is_runtimes_mount(point: str) -> bool:
+def is_runtime_mount(point: str) -> bool:
     """Whether runtimes mount something there."""
     return bool(_MOUNTS.fullmatch(point))
 
 
-def is_hooks_folder(path: str) -> bool:
+def is_hook_folder(path: str) -> bool:
     """Whether it is, or lies in, the tmpfs that NVIDIA's hooks make under a random name."""
     return bool(re.fullmatch(_HOOK_FOLDER, path))
 
@@ -64,7 +64,7 @@ def is_driver_file(path: str) -> bool:
     return bool(_DRIVER.fullmatch(path))
 
 
-def is_hooks_file(path: str, link: str) -> bool:
+def is_hook_file(path: str, link: str) -> bool:
     """Whether hooks write this into a container's root folder.
 
     :param link: its text, if it is a symbolic link. Those of hooks are relative.

@@ -11,12 +11,12 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import cgroups, orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.runtimes import bundles, container_details, sandboxes
-from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, Bundle
+from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, OciBundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
 _SHORTEST_ID = 4
 """Fewer characters would turn a mistyped name into somebody's id."""
-_LISTED = 20
+_MAX_LISTED = 20
 
 
 class NoSuchContainerError(CwError):
@@ -77,12 +77,12 @@ def of_pid(pid: int) -> Container | None:
     :raises ProcessGoneError:
     :raises UnknownContainerError:
     """
-    with _reading(pid):
-        if sandboxes.place(pid) == sandboxes.place(os.getpid()):
+    with _translate_read_errors(pid):
+        if sandboxes.identity(pid) == sandboxes.identity(os.getpid()):
             return None
-        bundle = _holder(pid, bundles.running())
+        bundle = _bundle_of(pid, bundles.running())
         found = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
-        return found and _checked(found)
+        return found and _refuse_unclaimed_pod(found)
 
 
 def by_name(text: str) -> Container:
@@ -93,10 +93,12 @@ def by_name(text: str) -> Container:
     """
     running = bundles.running()
     if text.startswith("/"):
-        return _only(text, [bundle for bundle in running if _is_below(bundle.init, text)], running)
+        return _single_match(text, [bundle for bundle in running if _is_below(bundle.init, text)], running)
     prefix = text.rpartition("://")[2]  # as in a pod's status
     by_id = [bundle for bundle in running if len(prefix) >= _SHORTEST_ID and bundle.id.startswith(prefix)]
-    return _only(text, [bundle for bundle in running if text in (bundle.name, bundle.id)] or by_id, running)
+    return _single_match(
+        text, [bundle for bundle in running if text in (bundle.name, bundle.id)] or by_id, running
+    )
 
 
 def by_pod(text: str) -> Container:
@@ -110,7 +112,7 @@ def by_pod(text: str) -> Container:
     running = bundles.running()
     found = [b for b in running if [b.namespace, b.pod, b.name][: len(parts)] == parts]
     fronted = [b for b in found if any(w.endswith("/cw-standby") for w in b.config["process"]["args"])]
-    return _only(text, fronted or found, running)
+    return _single_match(text, fronted or found, running)
 
 
 def job_root(container: Container) -> int:
@@ -128,7 +130,7 @@ def job_root(container: Container) -> int:
             children[1:]
             and (children[0].comm in orphans.CONTAINER_INITS or not orphans.reaper_of(children[0].pid))
         ):
-            evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_LISTED]]
+            evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_MAX_LISTED]]
             raise NoJobInContainerError(
                 container=container, init=name, count=len(children), evidence=evidence
             )
@@ -141,7 +143,7 @@ def refuse_exec_sessions(container: Container, root: int) -> None:
 
     :raises ExecSessionsError: a process has entered the container from outside.
     """
-    with _reading(container.init):
+    with _translate_read_errors(container.init):
         mounts, found = procfs.namespace(container.init, "mnt"), []
     for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
         with suppress(*UNREADABLE):
@@ -151,11 +153,11 @@ def refuse_exec_sessions(container: Container, root: int) -> None:
                     found.append(f"pid {pid}: {seen.comm!r}")
     if found:
         own = f"pid {root}: {procfs.read_stat(root).comm!r}, the container's command"
-        raise ExecSessionsError(container=container, evidence=[*found[:_LISTED], own])
+        raise ExecSessionsError(container=container, evidence=[*found[:_MAX_LISTED], own])
 
 
 @contextmanager
-def _reading(pid: int) -> Iterator[None]:
+def _translate_read_errors(pid: int) -> Iterator[None]:
     try:
         yield
     except UNREADABLE as error:
@@ -164,27 +166,27 @@ def _reading(pid: int) -> Iterator[None]:
         raise UnknownContainerError(pid=pid, why=str(error).rstrip(".")) from error
 
 
-def _checked(found: Container) -> Container:
+def _refuse_unclaimed_pod(found: Container) -> Container:
     """A pod chooses its uid freely, so it must never pass for a container of that user."""
-    with cgroups.as_on_node():
-        ours, theirs = _groups(os.getpid()), _groups(found.init)
+    with cgroups.node_cgroup_view():
+        ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)
     if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
         raise UnknownContainerError(pid=found.init, why="it is in a pod that no known runtime claims")
     return found
 
 
-def _only(text: str, found: Sequence[Bundle], running: Sequence[Bundle]) -> Container:
+def _single_match(text: str, found: Sequence[OciBundle], running: Sequence[OciBundle]) -> Container:
     if len(found) != 1:
         names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in found or running)
         lines = sorted(f"running: {name} ({b.runtime}, id {b.id[:12]}, pid {b.init})" for name, b in names)
         raise (AmbiguousContainerError if found else NoSuchContainerError)(
-            name=text, evidence=lines[:_LISTED]
+            name=text, evidence=lines[:_MAX_LISTED]
         )
-    with _reading(found[0].init):
-        return _checked(container_details.describe(found[0]))
+    with _translate_read_errors(found[0].init):
+        return _refuse_unclaimed_pod(container_details.describe(found[0]))
 
 
-def _groups(pid: int) -> dict[str, PurePosixPath]:
+def _cgroups(pid: int) -> dict[str, PurePosixPath]:
     """A process's cgroup in each hierarchy. Paths start at our cgroup namespace, so they may begin with `..`
     (cgroup_namespaces(7))."""
     lines = os.fsdecode((PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1]
@@ -192,29 +194,29 @@ def _groups(pid: int) -> dict[str, PurePosixPath]:
 
 
 def _is_below(pid: int, group: str) -> bool:
-    with suppress(OSError), cgroups.as_on_node():
-        places = [*_groups(pid).values(), *cgroups.folders([pid], "memory"), *cgroups.folders([pid], "pids")]
+    with suppress(OSError), cgroups.node_cgroup_view():
+        places = [*_cgroups(pid).values(), *cgroups.folders([pid], "memory"), *cgroups.folders([pid], "pids")]
         return any(place.is_relative_to(group) for place in places)
     return False
 
 
-def _own_groups(bundle: Bundle) -> Iterator[tuple[str, PurePosixPath]]:
+def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
     """The cgroups that the runtime made for it. Its first process may have moved further down."""
     asked = bundle.config["linux"].get("cgroupsPath") or bundle.id
     # systemd's form is SLICE:PREFIX:NAME.
     names = (asked.rpartition("/")[2], "-".join(asked.split(":")[1:]) + ".scope")
-    for number, path in _groups(bundle.init).items():
+    for number, path in _cgroups(bundle.init).items():
         if made := [group for group in (path, *path.parents) if group.name in names]:
             yield number, made[0]
 
 
-def _holder(pid: int, running: Sequence[Bundle]) -> Bundle | None:
+def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
     """By cgroup, which a process can't leave: a restored job has other namespaces and parents than its
     container. By descent where containers have no cgroup, or share one."""
-    groups, found = _groups(pid), []
+    groups, found = _cgroups(pid), []
     for bundle in running:
         with suppress(*UNREADABLE):
-            if any(groups[number].is_relative_to(group) for number, group in _own_groups(bundle)):
+            if any(groups[number].is_relative_to(group) for number, group in _runtime_cgroups(bundle)):
                 found.append(bundle)
     if len(found) == 1:
         return found[0]

@@ -13,40 +13,40 @@ from cw_snapshot.snapshot.kernel import mounts, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
-from cw_snapshot.snapshot.runtimes.injected_files import is_runtimes_mount
+from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
 """ioctl_nsfs(2)."""
 
 
-def place(pid: int) -> tuple[int, int, int]:
+def identity(pid: int) -> tuple[int, int, int]:
     """Identifies a process's user namespace and root folder."""
     root = (PROC / str(pid) / "root").stat()
     return procfs.namespace(pid, "user"), root.st_dev, root.st_ino
 
 
-def _is_at(pid: int, wanted: tuple[int, int, int]) -> bool:
+def _has_identity(pid: int, wanted: tuple[int, int, int]) -> bool:
     with suppress(OSError, ProcessGoneError):
-        return place(pid) == wanted
+        return identity(pid) == wanted
     return False
 
 
 def of_pid(pid: int) -> Container | None:
-    """The sandbox of a process whose :func:`place` is not ours. None for a plain chroot, and for a process of
-    the host as seen from a pod."""
+    """The sandbox of a process whose :func:`identity` is not ours. None for a plain chroot, and for a process
+    of the host as seen from a pod."""
     pid = _placeholder_of(pid) or pid
-    there, creator = place(pid), creator_of(pid)
+    there, creator = identity(pid), creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
-    if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _is_at(1, there)):
+    if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, there)):
         return None
-    first = procfs.read_stat([pid, *takewhile(lambda p: _is_at(p, there), procfs.ancestors(pid))][-1])
+    first = procfs.read_stat([pid, *takewhile(lambda p: _has_identity(p, there), procfs.ancestors(pid))][-1])
     name = f"{first.pid}-{first.starttime}"
     return Container(
         SANDBOX,
         name,
         name,
         first.pid,
-        uid=_starter(first) if creator is None else creator,
+        uid=_starting_uid(first) if creator is None else creator,
         volumes=_volumes(first.pid),
         own_network=procfs.namespace(first.pid, "net") != procfs.namespace(os.getpid(), "net"),
     )
@@ -70,7 +70,7 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
     found: list[Volume] = []
     for point, mount in sorted(mounts.visible_to(pid).items()):
         within = any(point.startswith(f"{volume.destination}/") for volume in found)
-        if not within and not is_runtimes_mount(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
+        if not within and not is_runtime_mount(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
             found.append(Volume(point, mount.source, mount.read_only))
     return tuple(found)
 
@@ -89,7 +89,7 @@ def creator_of(pid: int) -> int | None:
     return uid
 
 
-def _starter(first: procfs.Stat) -> int:
+def _starting_uid(first: procfs.ProcessStat) -> int:
     """The user of a sandbox without a user namespace, which root or a setuid program made. If root is the
     parent (slurmstepd), only the first process tells; to lie, that must have been the host's root."""
     uids = (int(procfs.status(pid)["Uid"].split()[0]) for pid in (first.ppid, first.pid) if pid)

@@ -14,17 +14,17 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.options import dump_environment, dump_options
 from cw_snapshot.snapshot.criu.session import (
-    Callback,
+    CriuCallback,
     CriuDiedError,
     CriuSession,
     CriuTimeoutError,
     start_criu,
 )
-from cw_snapshot.snapshot.files.special.deleted_links import NOTES
+from cw_snapshot.snapshot.files.special.deleted_links import LINKS_FILE
 from cw_snapshot.snapshot.image_edits import daemon_caches
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_path
-from cw_snapshot.snapshot.take.held_namespaces import Entrance
+from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces
 
 
 class DumpSession:
@@ -44,9 +44,9 @@ class DumpSession:
     @classmethod
     def start(
         cls,
-        root: Member,
+        root: TreeProcess,
         criu: Criu,
-        way: Entrance,
+        way: HeldNamespaces,
         folder: Path,
         *,
         journal: int,
@@ -66,7 +66,7 @@ class DumpSession:
             on_error.enter_context(hold)
             images_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             always.callback(os.close, images_fd)
-            links = os.open(folder / NOTES, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            links = os.open(folder / LINKS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             always.callback(os.close, links)
             session = start_criu(
                 way.command(criu, plugin_path()),
@@ -81,7 +81,7 @@ class DumpSession:
             started(session.pid)
             options = dump_options(root, images_fd, log_level=log_level)
             options.external.extend(daemon_caches.external(folder))
-            way.adapt(options)
+            way.complete_options(options)
             session.request("DUMP", options)
             on_error.pop_all()
         return cls(session, hold)
@@ -103,17 +103,17 @@ class DumpSession:
 
     def wait_ready(self, limit: timedelta) -> None:
         """Wait until criu reaches pre-dump."""
-        self._session.until("pre-dump", limit)
+        self._session.run_until("pre-dump", limit)
 
     def freeze(self, limit: timedelta) -> None:
         """Let criu seize every task. It dumps nothing yet."""
         self._session.answer(True)
-        self._session.until("query-ext-files", limit)
+        self._session.run_until("query-ext-files", limit)
 
     def dump(self, limit: timedelta) -> None:
         """Let criu write the skeleton. It then waits in post-dump and still holds the tasks."""
         self._session.answer(True)
-        self._session.until("post-dump", limit)
+        self._session.run_until("post-dump", limit)
 
     def make_shadows(self, time_left: Callable[[], timedelta], copy_held: Callable[[], None]) -> None:
         """Answer post-dump, so that criu's exit hook makes the shadows, and wait for criu to finish.
@@ -128,18 +128,18 @@ class DumpSession:
     def accept(self, time_left: Callable[[], timedelta]) -> bool:
         """Answer post-dump. Returns True if the exit hook holds the tasks, False if criu has finished."""
         self._session.answer(True)
-        return self._follow(time_left)
+        return self._wait_for_hold_or_exit(time_left)
 
     def release(self, time_left: Callable[[], timedelta]) -> None:
         """End the exit hook's hold, and wait for criu to finish."""
         try:
             self._hold.send(b"G")
         except OSError:
-            self._follow(time_left)  # raises if criu has died, and did not merely stop waiting
+            self._wait_for_hold_or_exit(time_left)  # raises if criu has died, and did not merely stop waiting
             raise
-        self._follow(time_left)
+        self._wait_for_hold_or_exit(time_left)
 
-    def _follow(self, time_left: Callable[[], timedelta]) -> bool:
+    def _wait_for_hold_or_exit(self, time_left: Callable[[], timedelta]) -> bool:
         session, hold = self._session, self._hold
         sources: list[socket.socket | CriuSession] = [hold, session]
         while True:
@@ -153,14 +153,14 @@ class DumpSession:
                 sources.remove(hold)
                 continue
             event = session.next("the shadows", limit)
-            if not isinstance(event, Callback):
+            if not isinstance(event, CriuCallback):
                 break
             session.answer(True)
         if not event.success:
             raise session.failure(event)
         return False
 
-    def give_up(self, limit: timedelta, refuse: Callable[[], None]) -> None:
+    def abort(self, limit: timedelta, refuse: Callable[[], None]) -> None:
         """Make criu undo its dump and exit.
 
         :param limit: criu is killed after this time, which may harm the job.
@@ -170,7 +170,7 @@ class DumpSession:
         with suppress(OSError):
             self._hold.shutdown(socket.SHUT_WR)  # the exit hook may be holding the tasks
         try:
-            self._session.give_up(limit)
+            self._session.abort(limit)
             self._session.close()
         except CwError as error:
             refuse()

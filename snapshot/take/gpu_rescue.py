@@ -14,12 +14,12 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
-from cw_snapshot.snapshot.guard import refuse_overlap
+from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.timing import gpu_copy
-from cw_snapshot.snapshot.work_folder import entry_lock
+from cw_snapshot.snapshot.timing import gpu_copy_limit
+from cw_snapshot.snapshot.work_folder import registration_lock
 
 _DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
 
@@ -46,34 +46,34 @@ def cuda_processes(tree: Tree) -> list[int]:
     return found
 
 
-def bring_back(tree: Tree) -> list[int]:
+def restore_gpu_state(tree: Tree) -> list[int]:
     """Resume a tree's CUDA processes with their GPU memory, from any state. Returns their pids.
 
     :raises TreeBusyError, GpuHeldError: somebody else is already doing so.
     :raises GpuMemoryGoneError: others use their GPU memory.
     :raises GpuLostError: one could not be restored.
     """
-    with entry_lock():
-        refuse_overlap(tree)
+    with registration_lock():
+        check_no_overlap(tree)
     pids = cuda_processes(tree)
-    _refuse_held(pids)
+    _check_not_traced(pids)
     if pids:
         with suppress(gpu_inventory.NoInventoryError):
-            gpu_inventory.wait_for(gpu_owed.wanted_by(pids), timedelta(), CudaBackend.inventory)
-        _back(pids)
+            gpu_inventory.wait_for(gpu_owed.needed_by(pids), timedelta(), CudaBackend.inventory)
+        _run_cw_gpu_back(pids)
         gpu_owed.forget(pids)
     return pids
 
 
-def _refuse_held(pids: Sequence[int]) -> None:
+def _check_not_traced(pids: Sequence[int]) -> None:
     holders = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
     if evidence := [f"pid {pid} is held by pid {holder}" for pid, holder in holders.items() if holder != "0"]:
         raise GpuHeldError(evidence=evidence)
 
 
-def _back(pids: Sequence[int]) -> None:
+def _run_cw_gpu_back(pids: Sequence[int]) -> None:
     # What was on the GPUs is in the processes' memory.
-    limit = gpu_copy(sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids))
+    limit = gpu_copy_limit(sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids))
     words = ["back", "--limit", str(round(limit.total_seconds() * 1000)), *map(str, pids)]
     # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
     # it.

@@ -21,7 +21,7 @@ from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import forks, rdma
@@ -31,19 +31,19 @@ from cw_snapshot.snapshot.gpu.backend import (
     AmdBackend,
     GpuBackend,
     GpuLostError,
+    GpuProcessStoppedError,
     GpuStepFailedError,
-    GpuWaitsError,
     NoGpu,
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
-from cw_snapshot.snapshot.gpu.inventory import Gpu, GpuMemoryGoneError, NoInventoryError
-from cw_snapshot.snapshot.guard import refuse_overlap
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice, GpuMemoryGoneError, NoInventoryError
+from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
-from cw_snapshot.snapshot.take.tree_take import NodeTake
-from cw_snapshot.snapshot.timing import PauseTimes, gpu_copy
-from cw_snapshot.snapshot.work_folder import entry_lock
+from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.timing import PauseTimes, gpu_copy_limit
+from cw_snapshot.snapshot.work_folder import registration_lock
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
@@ -64,14 +64,14 @@ class GpuPauseTimes(PauseTimes):
         return {**PauseTimes.to_json(self), "locked": round(self.locked, 6), "held": round(self.held, 6)}
 
 
-def _of_job(pids: Sequence[int], gpus: Sequence[Gpu]) -> list[Gpu]:
+def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     if own := gpu_access.may_open(pids, gpus):
         return own
     raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} that the caller sees")
 
 
-class GpuNodeTake(NodeTake):
-    """A :class:`NodeTake` of a tree that may use GPUs."""
+class GpuTreeTake(TreeTake):
+    """A :class:`TreeTake` of a tree that may use GPUs."""
 
     _gpu: GpuBackend = NoGpu()
     """Holds the processes that use GPUs, until everything is restored."""
@@ -81,8 +81,8 @@ class GpuNodeTake(NodeTake):
     _restored = False
     _copy = timedelta()
     _begun = _locked = _held = 0.0
-    _node_gpus: Sequence[Gpu] = ()
-    _gpus: Sequence[Gpu] = ()
+    _node_gpus: Sequence[GpuDevice] = ()
+    _gpus: Sequence[GpuDevice] = ()
     """Those that the job may open, with the memory that is its own."""
     _rdma: Sequence[str] = ()
     """The devices that were open before NCCL went down."""
@@ -90,23 +90,23 @@ class GpuNodeTake(NodeTake):
     _wanted: Mapping[str, int] = {}
     """Bytes by UUID that the processes have freed."""
 
-    def preflight(self, job: JobFacts) -> list[Finding]:
-        with entry_lock():
-            refuse_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
+    def preflight(self, job: TreeSize) -> list[Finding]:
+        with registration_lock():
+            check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
         found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
         if any(finding.code == FROZEN_CODE for finding in found):
             return found  # the helper that finds the job's GPUs would freeze too
-        facts = forks.settled(self.tree)
+        facts = forks.wait_for_forked_children(self.tree)
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
         if users := CudaBackend.find(facts):
-            gpus = _of_job(users, CudaBackend.inventory())
-            self._gpus = gpu_inventory.charged(gpus, gpu_inventory.contexts(), users)
+            gpus = _gpus_of_job(users, CudaBackend.inventory())
+            self._gpus = gpu_inventory.attribute_to_job(gpus, gpu_inventory.contexts(), users)
             self.gpu_bytes = sum(gpu.used for gpu in self._gpus)
-            found += gpu_findings.about_driver()
+            found += gpu_findings.check_driver()
             found += gpu_findings.findings(
                 facts, self._gpus, 0 if self._limits.pause is None else job.private_bytes
             )
-            found += gpu_findings.bystanders(facts, without_cuda(users))
+            found += gpu_findings.check_non_cuda_processes(facts, without_cuda(users))
         return sorted(found, key=lambda finding: -finding.severity)
 
     def prepare(self) -> None:
@@ -115,22 +115,22 @@ class GpuNodeTake(NodeTake):
         :raises TreeBusyError: another take may hold them.
         """
         _, guard = self.claim()
-        self._tuning.look(self.tree)  # `open` comes after the GPUs' pause has begun
-        facts = forks.settled(self.tree)
+        self._tuning.read_before_pause(self.tree)  # `open` comes after the GPUs' pause has begun
+        facts = forks.wait_for_forked_children(self.tree)
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
             if users := backend.find(facts):
-                guard.gpus(held=True)
+                guard.record_gpus(held=True)
                 self._copy = self._copy_limit()  # until the lock there is nothing to bring back
                 self._gpu = backend(users, self._guard_log)
                 self._gpu.prepare(PREPARE)
-        self._to_restore = self._gpu.for_restore()
+        self._to_restore = self._gpu.restore_info()
 
     def _copy_limit(self) -> timedelta:
-        return gpu_copy(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
+        return gpu_copy_limit(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
 
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
-        self.drain.begin(self.tree, self.claim()[1].lock_table)  # held threads accept nothing
+        self.drain.begin(self.tree, self.claim()[1].record_lock_table)  # held threads accept nothing
         self._begun = time.monotonic()
         self._gpu.lock(LOCK)
         self._locked = time.monotonic()
@@ -143,14 +143,16 @@ class GpuNodeTake(NodeTake):
     def _measure(self, pids: Sequence[int]) -> None:
         """The pause has begun, so what the preflight has found out is not asked again."""
         self._node_gpus = self._gpu.inventory()
-        own = {gpu.uuid for gpu in self._gpus or _of_job(pids, self._node_gpus)}
+        own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
         running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
-        self._gpus = gpu_inventory.charged([gpu for gpu in self._node_gpus if gpu.uuid in own], running, pids)
+        self._gpus = gpu_inventory.attribute_to_job(
+            [gpu for gpu in self._node_gpus if gpu.uuid in own], running, pids
+        )
 
     def hold(self) -> None:
         """Move GPU memory into host memory."""
         self._gpu.checkpoint(self._copy)
-        if left := self._gpu.find(forks.settled(self.tree)):
+        if left := self._gpu.find(forks.wait_for_forked_children(self.tree)):
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
         self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
@@ -160,8 +162,8 @@ class GpuNodeTake(NodeTake):
         if self._guard is not None:
             # If we die, the threads must be held before they may run.
             for pid in self._gpu.pids:
-                self._guard.stopped_before(int(pid))
-            self._gpu.guarded_by(self._guard.pid)
+                self._guard.record_stopped_before(int(pid))
+            self._gpu.set_guard(self._guard.pid)
         super().stop()
         self._gpu.open(_THREADS)
 
@@ -198,7 +200,7 @@ class GpuNodeTake(NodeTake):
         """The pause is over."""
         if not self._gpu.pids:
             return
-        self._bring_back()
+        self._resume_gpus()
         before = self.times.begin - self._begun
         marks = {name: before + getattr(self.times, name) for name in ("stopped", "frozen", "dumped", "read")}
         self.times = GpuPauseTimes(
@@ -210,7 +212,7 @@ class GpuNodeTake(NodeTake):
             held=self._held - self._begun,
         )
 
-    def _bring_back(self) -> None:
+    def _resume_gpus(self) -> None:
         gpu = self._gpu
         if not gpu.pids:
             return
@@ -221,21 +223,21 @@ class GpuNodeTake(NodeTake):
                 gpu.unlock(self._copy)
         except GpuLostError as error:
             self._lost = error
-        except GpuWaitsError as error:
+        except GpuProcessStoppedError as error:
             dismiss = gpu.leave
             self.notes.append(
                 Finding("gpu-waits", Severity.WARNING, error.message, "; ".join(error.evidence), error.fix)
             )
         if isinstance(self._lost, GpuMemoryGoneError):
             with suppress(OSError):
-                gpu_owed.keep(map(int, gpu.pids), self._wanted)
+                gpu_owed.record(map(int, gpu.pids), self._wanted)
             # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS)
         self._gpu = NoGpu()  # not before: after a signal abort() has to do it
         dismiss()
         if self._guard is not None:
-            self._guard.gpus(held=False)
+            self._guard.record_gpus(held=False)
 
     def kill(self) -> None:
         super().kill()
@@ -258,7 +260,7 @@ class GpuNodeTake(NodeTake):
 
     def end(self) -> None:
         """Also raises :class:`GpuLostError`, after all cleanup."""
-        self._bring_back()  # first: until then no other take may begin
+        self._resume_gpus()  # first: until then no other take may begin
         super().end()
         self._ended = True
         lost, self._lost = self._lost, None

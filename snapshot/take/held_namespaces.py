@@ -38,7 +38,7 @@ class NamespaceChangedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Entrance:
+class HeldNamespaces:
     """The checked namespaces of a tree. Keep it until criu has exited: it holds them open."""
 
     root: int
@@ -54,31 +54,31 @@ class Entrance:
         """Only what criu needs: it would read HOME and CRIU_CONFIG_FILE."""
         return {"PATH": _PATH, "XDG_RUNTIME_DIR": str(runtime_dir)}
 
-    def adapt(self, options: Any) -> None:
+    def complete_options(self, options: Any) -> None:
         """Complete the options of the dump."""
 
     def metadata(self, folder: Path) -> dict[str, Any]:
         """What the tree's metadata says about its place. `folder` has criu's images."""
         return {}
 
-    def confirm(self) -> None:
+    def check_unchanged(self) -> None:
         """Call it when criu has frozen the tree: next, criu enters any namespace of the root that is not its
         own and runs tar and ip for it. It refuses a user namespace below the root itself (criu/namespaces.c).
 
         :raises NamespaceChangedError: the root has left one of the checked namespaces.
         """
-        if left := [n.kind for n in self.namespaces if not n.has(self.root)]:
+        if left := [n.kind for n in self.namespaces if not n.contains(self.root)]:
             raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
 
 
 @dataclass(frozen=True, slots=True)
-class ContainerEntrance(Entrance):
+class HeldContainerNamespaces(HeldNamespaces):
     """criu joins a container's namespaces, but keeps our files and user namespace
     (criu_cow_c/dump_fixes/container_dump.c)."""
 
     ns_root: int
     container: Container
-    stdio: container_stdio.Stdio
+    stdio: container_stdio.ContainerStdio
     interfaces: dict[str, list[str]]
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
@@ -90,9 +90,9 @@ class ContainerEntrance(Entrance):
         ]
 
     def environment(self, runtime_dir: Path) -> dict[str, str]:
-        return Entrance.environment(self, runtime_dir) | {"CW_OUTSIDE": str(self.ns_root)}
+        return HeldNamespaces.environment(self, runtime_dir) | {"CW_OUTSIDE": str(self.ns_root)}
 
-    def adapt(self, options: Any) -> None:
+    def complete_options(self, options: Any) -> None:
         options.external.extend(self.stdio.external)
         options.manage_cgroups = True
         options.manage_cgroups_mode = rpc().IGNORE
@@ -101,7 +101,7 @@ class ContainerEntrance(Entrance):
         ours = {
             "interfaces": self.interfaces,
             "stdio": self.stdio.streams,
-            "needs": confinement.needs(folder),
+            "needs": confinement.required_rights(folder),
         }
         return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | ours}
 
@@ -111,24 +111,24 @@ def container_of(root: int) -> Container | None:
     return lookup.of_pid(root) if os.access(procfs.PROC / str(root) / "root", os.F_OK) else None
 
 
-def way_into(tree: Tree, container: Container | None) -> Entrance:
-    """Like :func:`entrance`, for a tree that may be in a container."""
+def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
+    """Like :func:`hold_host_namespaces`, for a tree that may be in a container."""
     root = tree.root
     if container is None:
-        return entrance(root.pid)
+        return hold_host_namespaces(root.pid)
     try:
         held = tuple(Namespace(root.pid, kind) for kind in (*_OF_CONTAINERS, "mnt", "user"))
-        if obstacles := preflight_checks.obstacles(root.pid):
+        if obstacles := preflight_checks.hard_refusals(root.pid):
             raise PreflightRefusedError(obstacles)
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root.pid) from error
     with netns.network_of(root.pid):
         interfaces = netns.addresses()
-    stdio = container_stdio.survey(tree, container.init)
-    return ContainerEntrance(root.pid, held, root.ns_pid, container, stdio, interfaces)
+    stdio = container_stdio.find_streams(tree, container.init)
+    return HeldContainerNamespaces(root.pid, held, root.ns_pid, container, stdio, interfaces)
 
 
-def entrance(root: int) -> Entrance:
+def hold_host_namespaces(root: int) -> HeldNamespaces:
     """Open and check the namespaces of the tree of `root`.
 
     :raises PreflightRefusedError: its namespaces belong to somebody else. This holds regardless of
@@ -140,6 +140,6 @@ def entrance(root: int) -> Entrance:
         users = UserNamespace(root)  # last: a user must leave ours, for good, to make any of the others
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root) from error
-    if why := users.why_foreign() or mounts.why_foreign():
-        raise PreflightRefusedError([namespaces.refusal(root, why)])
-    return Entrance(root, (pids, network, mounts, users))
+    if why := users.why_untrusted() or mounts.why_untrusted():
+        raise PreflightRefusedError([namespaces.untrusted_namespace_finding(root, why)])
+    return HeldNamespaces(root, (pids, network, mounts, users))

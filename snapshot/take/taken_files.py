@@ -15,21 +15,21 @@ from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.container import standby_libraries
 from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
 from cw_snapshot.snapshot.files.take import required_paths
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
-from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolders
+from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.libraries.restore import lacks_folder
-from cw_snapshot.snapshot.libraries.take import LibraryBytes, TakenLibraries
+from cw_snapshot.snapshot.libraries.take import LibrarySource, TakenLibraries
 from cw_snapshot.snapshot.metadata import privileges
-from cw_snapshot.snapshot.metadata.describe import RootFacts
+from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.output import log_pipe
 from cw_snapshot.snapshot.preflight import access_findings, restorability
 
@@ -48,7 +48,7 @@ class TakenFiles:
         self._large = LargeFiles(root, carry_size or 0)
         self._protects = goes_on and carry_size is not None
         self._holding = ExitStack()
-        self._evidence = file_evidence.StopEvidence([], {})
+        self._evidence = file_evidence.CapturedFiles([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
         self._copies = TakenLibraries()
@@ -58,17 +58,17 @@ class TakenFiles:
         self._locked: list[str] = []
         self._opens: dict[str, int] = {}
         self.is_own_folder: dict[str, bool] = {}
-        """What is known of the temporary folders; see :class:`TemporaryFolders`."""
+        """What is known of the temporary folders; see :class:`TemporaryFolderSearch`."""
         self.records: list[file_records.FileRecord] = []
-        self.places: list[required_paths.Place] = []
+        self.places: list[required_paths.RequiredPath] = []
 
     def preflight(self) -> list[Finding]:
         """Findings about what a container has written."""
         return self._changes.preflight() if self._changes else []
 
-    def foresee(self, processes: Sequence[ProcessFacts], job: RootFacts) -> int:
+    def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
         """The bytes of large written files that the pause will probably copy."""
-        return self._large.foresee(processes, outputs_of(job.stdio))
+        return self._large.predict(processes, outputs_of(job.stdio))
 
     def prepare(self, images: Path, mapped: Collection[str]) -> None:
         """Before the pause: read ahead large files, and what a container has written.
@@ -76,59 +76,65 @@ class TakenFiles:
         :param mapped: files that are mapped shared and writable.
         """
         if self._changes:
-            self._changes.read_ahead({*mapped, *linked_files.written(images)})
-        self._large.read_ahead()
+            self._changes.prefetch({*mapped, *linked_files.written_paths(images)})
+        self._large.prefetch()
         if self._protects:
-            self._large.protect(mapped)
+            self._large.write_protect(mapped)
 
-    def stopped(self) -> None:
+    def start_catch_up(self) -> None:
         """The job has stopped: catch up with it in the background."""
         if self._changes:
-            self._changes.catch_up()
+            self._changes.start_final_scan()
 
     def at_stop(self, images: Path, left: Callable[[], timedelta]) -> None:
         """In the pause; see :func:`.files.evidence.at_stop`."""
-        found, ids = file_records.records(images), files_mapped_for_writing(images)
+        found, ids = file_records.records_in_images(images), files_mapped_for_writing(images)
         mapped = {record.path for record in found if record.id in ids}
         if changes := self._changes:
             changes.wait(left)
             self._held = [
-                replace(changes.described(r), mapped=r.path in mapped) for r in found if r.path in changes
+                replace(changes.with_stat_at_stop(r), mapped=r.path in mapped)
+                for r in found
+                if r.path in changes
             ]
             found = [r for r in found if r.path not in changes]
-        self._evidence = file_evidence.at_stop(found, self._root, mapped, left, self._large, self._holding)
+        self._evidence = file_evidence.capture_in_pause(
+            found, self._root, mapped, left, self._large, self._holding
+        )
 
-    def carry(self, images: Path, job: RootFacts, tree: Tree) -> dict[str, CarriedBytes]:
+    def capture(self, images: Path, job: RootProcessInfo, tree: Tree) -> dict[str, FileContents]:
         """Right after the pause: the bytes to store, by stream name; see
         :func:`.files.evidence.soon_after`."""
         outputs = outputs_of(job.stdio)
         self._add_log(images, job)
         with self._holding:
-            self._evidence = file_evidence.soon_after(
+            self._evidence = file_evidence.capture_after_pause(
                 self._evidence, self._root, outputs=outputs, began=job.began, goes_on=self._goes_on
             )
         self._find_places(images, job, [member.pid for member in tree.living])
-        self._locked = locked_files.imaged(images, self._evidence.records)
+        self._locked = locked_files.locked_paths(images, self._evidence.records)
         carried = [
-            r for r in self._evidence.records if r.carried and not r.our_launcher and r.path not in outputs
+            r for r in self._evidence.records if r.carried and not r.is_own_binary and r.path not in outputs
         ]
         self._findings += privileges.findings(images, carried, job.uid)
-        self._opens = access_modes.of_others(images)
+        self._opens = access_modes.of_non_regular_files(images)
         if not (self._changes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
-        self._findings += restorability.about_deleted(images, self._root)
+        self._findings += restorability.check_deleted_files(images, self._root)
         self._libraries, ours = standby_libraries.take(self._evidence.records, self._root)
         return self._evidence.carried | ours | self._changes.streams([r.path for r in self._held])
 
-    def copy_libraries(self, images: Path, members: Iterable[Member], budget: int) -> dict[str, LibraryBytes]:
+    def copy_libraries(
+        self, images: Path, members: Iterable[TreeProcess], budget: int
+    ) -> dict[str, LibrarySource]:
         """The mapped libraries to store, by stream name. Read them before :meth:`complete`."""
         if isinstance(self._root, ContainerRoot):
             return {}
         return self._copies.open(images, members, self._evidence.records, budget)
 
-    def complete(self, job: RootFacts) -> list[Finding]:
+    def complete(self, job: RootProcessInfo) -> list[Finding]:
         """Finish :attr:`records`. Returns what would prevent a restore."""
-        self.records = file_evidence.after_go(self._evidence, self._root)
+        self.records = file_evidence.add_digests(self._evidence, self._root)
         copied = self._copies.copied
         needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
         found = restorability.findings(
@@ -137,16 +143,16 @@ class TakenFiles:
         found += access_findings.findings(self.records, self._opens, self._root, job, self.places)
         if self._changes:
             self.records += self._held
-            found += self._changes.findings() + restorability.about_changed(self._held)
+            found += self._changes.findings() + restorability.check_container_files(self._held)
         return found + self._findings
 
-    def since(
-        self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootFacts
-    ) -> dict[str, CarriedBytes]:
-        """In the pause of a move, instead of :meth:`carry` and :meth:`complete`; see
+    def capture_changes(
+        self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
+    ) -> dict[str, FileContents]:
+        """In the pause of a move, instead of :meth:`capture` and :meth:`complete`; see
         :func:`.files.evidence.since`."""
         self._add_log(images, job)
-        self._evidence = file_evidence.since(earlier, self._evidence, self._root)
+        self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
         self.records = self._evidence.records
         self._find_places(images, job)
         return self._evidence.carried
@@ -164,15 +170,15 @@ class TakenFiles:
         if self._changes:
             self._changes.close()
 
-    def _add_log(self, images: Path, job: RootFacts) -> None:
+    def _add_log(self, images: Path, job: RootProcessInfo) -> None:
         if job.log:
             self._evidence.records.extend(log_pipe.to_file(images, job.log))
 
-    def _find_places(self, images: Path, job: RootFacts, pids: Collection[int] = ()) -> None:
-        folders = TemporaryFolders(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)
+    def _find_places(self, images: Path, job: RootProcessInfo, pids: Collection[int] = ()) -> None:
+        folders = TemporaryFolderSearch(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)
         needed = folders.find((record.path for record in self._evidence.records), pids)
         self._findings += folders.findings
-        needed += required_paths.imaged(images, self._root)
-        self.places = required_paths.read(needed, self._root, job.began, self._evidence.records)
+        needed += required_paths.from_images(images, self._root)
+        self.places = required_paths.inspect_paths(needed, self._root, job.began, self._evidence.records)
         if self._changes:
             self.places = [place for place in self.places if place.path not in self._changes]

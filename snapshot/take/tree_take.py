@@ -25,43 +25,48 @@ from typing import Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.descriptors import image_findings, needs
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.guard import Guard, claim, put_right, stop_for_dump
+from cw_snapshot.snapshot.guard import Guard, claim_tree, repair_job, stop_for_dump
 from cw_snapshot.snapshot.image_edits import repairs, skeleton
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.snapshot.memory.shadows import vm_flags
-from cw_snapshot.snapshot.memory.shadows.journal import Fault, Journal, PluginStats, State
+from cw_snapshot.snapshot.memory.shadows.journal import (
+    InjectedShadowFault,
+    PluginStats,
+    ShadowJournal,
+    ShadowState,
+)
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
-from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, Stream
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
-from cw_snapshot.snapshot.memory.shadows.vm_flags import Foresight
+from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
 from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.take.dump_session import DumpSession
-from cw_snapshot.snapshot.take.held_namespaces import Entrance, container_of, way_into
+from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.image_streams import image_streams
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
-from cw_snapshot.snapshot.tcp.drain import Drain
-from cw_snapshot.snapshot.timing import Limits, PauseTimes
-from cw_snapshot.snapshot.tuning.capture import Survey
+from cw_snapshot.snapshot.tcp.drain import AcceptQueueDrain
+from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
+from cw_snapshot.snapshot.tuning.capture import TuningCapture
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
 """Room for processes that start between preflight and the stop."""
 
 
-class NodeTake:
+class TreeTake:
     """One take of one tree.
 
     :param tree: the tree as found; it may still change.
@@ -82,10 +87,10 @@ class NodeTake:
         *,
         criu: Criu,
         name: str,
-        limits: Limits,
+        limits: TakeLimits,
         guard_log: Path = Path(os.devnull),
         log_level: int = LOG_LEVEL,
-        fault: Fault | None = None,
+        fault: InjectedShadowFault | None = None,
         alone: bool = True,
         carry_size: int | None = None,
         library_bytes: int = BUDGET,
@@ -103,19 +108,19 @@ class NodeTake:
         """The container that the tree runs in, if we are outside."""
         self._root_dir = root_of(tree.root.pid, box) if box else ours
         self._space = 0
-        self._way: Entrance | None = None
-        self._foresight: dict[int, Foresight] = {}
+        self._way: HeldNamespaces | None = None
+        self._foresight: dict[int, MappingInfo] = {}
         self._work: WorkFolder | None = None
         self._session: DumpSession | None = None
-        self._journal: Journal | None = None
+        self._journal: ShadowJournal | None = None
         self._pages: ShadowPages | None = None
         self._memory: dict[int, TaskMemory] = {}
         self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
         self._processes: list[dict[str, Any]] = []
         self._threads: list[tuple[int, int]] = []
-        self._root_facts: describe.RootFacts | None = None
+        self._root_facts: describe.RootProcessInfo | None = None
         self._foreseen: set[str] = set()
-        self._tuning = Survey()
+        self._tuning = TuningCapture()
         self._stopped = False
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
@@ -125,7 +130,7 @@ class NodeTake:
         """Pids that resume by themselves."""
         self._shrinking: frozenset[int] = frozenset()
         """Pids whose shadows free their pages as they are read."""
-        self.drain = Drain(self._drain_for, name, limits.open, alone=alone)
+        self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """Processes whose pages were read during the stop, and why."""
@@ -148,48 +153,50 @@ class NodeTake:
 
     # -- before the pause ---------------------------------------------------------------
 
-    def preflight(self, job: JobFacts) -> list[Finding]:
+    def preflight(self, job: TreeSize) -> list[Finding]:
         """Findings about the job; nothing is changed.
 
         :param job: the job's size, as used for predictions.
         """
         with suppress(CwError, PermissionError):  # the findings say why
-            self._way = way_into(self.tree, self.container)
-        facts, goes_on = preflight.gather(self.tree), self._limits.pause is not None
-        found = preflight.inspect(
+            self._way = hold_namespaces(self.tree, self.container)
+        facts, goes_on = process_info.gather(self.tree), self._limits.pause is not None
+        found = preflight.check_job(
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
         )
         self._foreseen = {finding.code for finding in found}
         with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
-            self.large_file_bytes = self._files.foresee(facts, describe.root_facts(self.tree.root))
+            self.large_file_bytes = self._files.estimate_copy_bytes(
+                facts, describe.root_process_info(self.tree.root)
+            )
         return found + self._files.preflight()
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Keep other takes away from this tree. Call it before touching the tree."""
         if self._work is None or self._guard is None:
-            self._work, self._guard = claim(self.tree, self._name, self._limits.give_up, self._guard_log)
+            self._work, self._guard = claim_tree(self.tree, self._name, self._limits.give_up, self._guard_log)
         return self._work, self._guard
 
     def open(self) -> None:
         """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
-        self._way = self._way or way_into(self.tree, self.container)
+        self._way = self._way or hold_namespaces(self.tree, self.container)
         images.load_messages()
         work, guard = self.claim()
         self._space = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
-                self._foresight[member.ns_pid] = vm_flags.foresee(member.pid)
-                self._processes.append(describe.process(member))
-        self._root_facts = describe.root_facts(self.tree.root)
-        self._tuning.look(self.tree)
+                self._foresight[member.ns_pid] = vm_flags.inspect_mappings(member.pid)
+                self._processes.append(describe.process_metadata(member))
+        self._root_facts = describe.root_process_info(self.tree.root)
+        self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
         self._files.prepare(
             self._images, {p for seen in self._foresight.values() for p in seen.files_written}
         )
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
-        self._journal = Journal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
+        self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
         flags = {pid: seen.flags for pid, seen in self._foresight.items()}
         flags_fd = vm_flags.write_table(work.path / "vmflags", flags)
         try:
@@ -201,13 +208,13 @@ class NodeTake:
                 journal=self._journal.fd,
                 flags=flags_fd,
                 log_level=self._log_level,
-                started=guard.criu,
+                started=guard.record_criu,
             )
-            guard.speaks_by(*self._session.sockets)
+            guard.record_sockets(*self._session.sockets)
             self._session.wait_ready(self._limits.open)
         finally:
             os.close(flags_fd)
-        self.drain.begin(self.tree, guard.lock_table)
+        self.drain.begin(self.tree, guard.record_lock_table)
 
     # -- the pause ----------------------------------------------------------------------
 
@@ -219,12 +226,12 @@ class NodeTake:
     def skeleton(self) -> None:
         """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
         session = self._running_session
-        self._files.stopped()
+        self._files.start_catch_up()
         orphans.write(self._images, self.tree)
-        session.freeze(self._left(self._limits.skeleton))
+        session.freeze(self._time_left(self._limits.skeleton))
         self.times.mark("frozen")
-        self._frozen()
-        session.dump(self._left(self._limits.skeleton))
+        self._after_freeze()
+        session.dump(self._time_left(self._limits.skeleton))
         self.times.mark("dumped")
         self._threads = skeleton.stopped_threads(self._images, self.tree)
         self.drain.check(self._images, self.tree.root.pid)
@@ -232,15 +239,15 @@ class NodeTake:
         self._read_while_stopped()
         self.times.mark("read")
 
-    def _frozen(self) -> None:
+    def _after_freeze(self) -> None:
         assert self._way is not None
-        self._way.confirm()
+        self._way.check_unchanged()
 
-    def _left(self, limit: timedelta) -> timedelta:
+    def _time_left(self, limit: timedelta) -> timedelta:
         """What is left of the pause, at most `limit`."""
         if self._limits.pause is None:
             return limit
-        return min(limit, self.times.left_of(self._limits.pause))
+        return min(limit, self.times.remaining(self._limits.pause))
 
     @property
     def _running_session(self) -> DumpSession:
@@ -255,7 +262,7 @@ class NodeTake:
             memory.read_while_stopped()
             self._memory[member.ns_pid] = memory
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
-        self._files.at_stop(self._images, lambda: self._left(timedelta.max))
+        self._files.at_stop(self._images, lambda: self._time_left(timedelta.max))
 
     def shadow(self) -> None:
         """Answer post-dump: criu's exit hook makes the shadows, then criu is done. If a shadow can't be made,
@@ -265,31 +272,35 @@ class NodeTake:
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
-        journal.make_shadows_of([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
-        session.make_shadows(lambda: self._left(self._limits.shadow), lambda: self._copy_held(journal))
+        journal.request_shadows([m.ns_pid for m in self.tree.living], self._threads, refuse=refuse)
+        session.make_shadows(
+            lambda: self._time_left(self._limits.shadow), lambda: self._copy_without_shadow(journal)
+        )
         self.times.mark("shadowed")
-        dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is State.DIRTY]
+        dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is ShadowState.DIRTY]
         if dirty:
             self._to_repair = True
             raise ShadowMakerFailedError(evidence=dirty)
 
-    def _copy_held(self, journal: Journal) -> None:
+    def _copy_without_shadow(self, journal: ShadowJournal) -> None:
         """Copy the pages of every process that has no shadow, while criu holds it."""
-        failed = [entry for entry in journal.entries() if entry.state is State.FAILED]
-        headroom.refuse_copies(m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed})
+        failed = [entry for entry in journal.entries() if entry.state is ShadowState.FAILED]
+        headroom.require_room_for_copies(
+            m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed}
+        )
         for entry in failed:
             self._memory[entry.pid].copy_while_held()
             self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
 
-    def page_streams(self) -> list[Stream]:
+    def page_streams(self) -> list[TakeStream]:
         """In the pause: the streams of pages, which :meth:`streams` then leaves out. The shadows free what is
         read."""
         everybody = [member.pid for member in self.tree.living]
-        return self._keep().streams(self._memory, self._images, everybody, stopped=True)
+        return self._keep_shadows().streams(self._memory, self._images, everybody, stopped=True)
 
-    def _keep(self) -> ShadowPages:
+    def _keep_shadows(self) -> ShadowPages:
         assert self._journal is not None and self._watch is not None
-        made = {e.pid: e.shadow for e in self._journal.entries() if e.state is State.SHADOWED}
+        made = {e.pid: e.shadow for e in self._journal.entries() if e.state is ShadowState.SHADOWED}
         self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
         return self._pages
 
@@ -307,32 +318,32 @@ class NodeTake:
         """Resume the job, which ends the pause. Raises GuardActedError if the guard already did."""
         guard, self._stopped = self._guard, False
         assert guard is not None
-        guard.refuse_if_acted()
-        trees.go(self.tree.members, self.tree.stopped_before | self._go_on)
+        guard.raise_if_took_over()
+        trees.resume(self.tree.members, self.tree.stopped_before | self._go_on)
         self.times.mark("went")
         self.drain.end()
-        guard.went()
+        guard.record_resumed()
         self._stood_still = timedelta(seconds=self.times.went)
 
     # -- after the pause ----------------------------------------------------------------
 
-    def streams(self) -> list[Stream]:
+    def streams(self) -> list[TakeStream]:
         """Everything the repository has to store. Sources of memory are valid until :meth:`end`."""
         assert self._journal is not None and self._root_facts is not None
         if (allowed := self._limits.pause) is not None and self._stood_still > allowed:
             raise PauseExceededError(
                 seconds=self._stood_still.total_seconds(), allowed=allowed.total_seconds()
             )
-        unread = None if self._pages else self._keep()
-        carried = self._files.carry(self._images, self._root_facts, self.tree)
+        unread = None if self._pages else self._keep_shadows()
+        carried = self._files.capture(self._images, self._root_facts, self.tree)
         libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
-        skeleton.enter_anew(self._images, self._journal.entered_anew())
-        self.notes += repairs.at_leisure(self._images)
-        real_addresses.settle(self._images, self.tree.root.pid)
+        skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
+        self.notes += repairs.after_pause(self._images)
+        real_addresses.rewrite_if_migrated(self._images, self.tree.root.pid)
         return pages + image_streams(self._images, {**carried, **libraries})
 
-    def lost_to(self, error: Exception) -> CwError | None:
+    def shadow_loss_cause(self, error: Exception) -> CwError | None:
         """What destroyed a shadow, if that may explain an error after `go`; else None."""
         return self._watch.cause(error) if self._watch else None
 
@@ -344,7 +355,7 @@ class NodeTake:
     def metadata(self) -> dict[str, Any]:
         """Build the manifest's metadata, including the digests that could wait until after the pause."""
         assert self._root_facts is not None and self._pages is not None and self._way is not None
-        self.notes += self._files.complete(self._root_facts) + restorability.about_machine(self._criu)
+        self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
         self.notes += image_findings.findings(self._images, self._foreseen)
         described = describe.metadata(
@@ -361,7 +372,7 @@ class NodeTake:
         described |= self._tuning.metadata(self._images)
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
-        described[needs.KEY] = needs.imaged(self._images).to_json()
+        described[needs.KEY] = needs.from_images(self._images).to_json()
         return described | self._files.metadata() | self._way.metadata(self._images)
 
     def kill(self) -> None:
@@ -383,13 +394,13 @@ class NodeTake:
 
         :raises GuardActedError: the guard resumed the job while this command was stopped or hung.
         """
-        with self._guard.undoing() if self._guard else nullcontext():
+        with self._guard.heartbeats() if self._guard else nullcontext():
             self._undo()
 
     def _undo(self) -> None:
         try:
             if self._session is not None and self._guard is not None:
-                self._session.give_up(self._limits.give_up, self._guard.refuse_if_acted)
+                self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
             self._to_repair |= self._session is not None and self._session.died
@@ -400,7 +411,7 @@ class NodeTake:
                 if self._stopped and self._pages is not None:
                     self._pages.close()  # first: they may not fit beside a job that runs
                 if self._to_repair and self._work is not None:
-                    put_right(self._work.path)
+                    repair_job(self._work.path)
             finally:
                 try:
                     if self._stopped:

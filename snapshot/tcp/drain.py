@@ -11,23 +11,23 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from cw_snapshot.snapshot.kernel.net import tcp_diag
-from cw_snapshot.snapshot.kernel.net.tcp_diag import Socket, State
+from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpSocket, TcpState
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import lock
-from cw_snapshot.snapshot.network.addresses import from_words, plain
+from cw_snapshot.snapshot.network.addresses import from_words, unmapped
 from cw_snapshot.snapshot.network.netns import network_at
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 from cw_snapshot.snapshot.tcp import in_transit
-from cw_snapshot.snapshot.tcp.in_transit import Ports, Unheld
+from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd, PortPair
 
-_LOOK = timedelta(milliseconds=5)
-_PATIENCE = timedelta(milliseconds=1500)
+_POLL_INTERVAL = timedelta(milliseconds=5)
+_STALL_TIMEOUT = timedelta(milliseconds=1500)
 """For a queue that does not get shorter. A handshake that met a full queue is repeated after one second."""
 
 
-class Drain:
+class AcceptQueueDrain:
     """Holds back new connections to one tree's listeners: a table drops their SYN, which clients repeat.
 
     :param kind: `take` or `move`. Empty for a dump that is never restored: then nothing is done.
@@ -38,13 +38,13 @@ class Drain:
     """
 
     def __init__(self, kind: str, name: str, limit: timedelta, *, alone: bool) -> None:
-        self._table, self._limit, self._alone = kind and lock.own_table(kind, name), limit, alone
+        self._table, self._limit, self._alone = kind and lock.operation_table(kind, name), limit, alone
         self._space: BinaryIO | None = None
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
         """The inodes of those that the table covers."""
         self._since = 0.0
-        self._receivers: set[Ports] = set()
+        self._receivers: set[PortPair] = set()
         self.facts: dict[str, Any] = {}
         """After :meth:`check`, as JSON: `unheld` ends, and the `addresses` of the tree's connections."""
 
@@ -60,15 +60,15 @@ class Drain:
         except (FileNotFoundError, ProcessLookupError) as error:
             raise ProcessGoneError(pid=tree.root.pid) from error
         with self._network():
-            if ports := {one.local_port for one in self._hold_back(set(_socket_inodes(tree)))}:
+            if ports := {one.local_port for one in self._block_new_connections(set(_socket_inodes(tree)))}:
                 self._wait(ports)
 
     def _network(self) -> AbstractContextManager[None]:
         assert self._space is not None, "begin() comes first"
         return network_at(PROC / f"self/fd/{self._space.fileno()}")
 
-    def _hold_back(self, inodes: set[int]) -> list[Socket]:
-        ours = [one for one in tcp_diag.sockets(State.LISTEN) if one.inode in inodes] if inodes else []
+    def _block_new_connections(self, inodes: set[int]) -> list[TcpSocket]:
+        ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in inodes] if inodes else []
         if ours:
             self._announce(self._table)
             self._listeners, self._since = {one.inode for one in ours}, time.monotonic()
@@ -82,10 +82,10 @@ class Drain:
             for one in in_transit.find(self._listeners)
         ):
             if fewest is None or left < fewest:
-                fewest, patience = left, time.monotonic() + _PATIENCE.total_seconds()
+                fewest, patience = left, time.monotonic() + _STALL_TIMEOUT.total_seconds()
             if time.monotonic() > min(patience, end):
                 return  # it matters only if the other end is the job's, which the dump will show
-            time.sleep(_LOOK.total_seconds())
+            time.sleep(_POLL_INTERVAL.total_seconds())
 
     def check(self, folder: Path, root_pid: int) -> None:
         """After the dump, while criu locks the connections: find the ends that it has left out.
@@ -94,24 +94,26 @@ class Drain:
         """
         if not self._table:
             return
-        sockets = in_transit.imaged(folder)
+        sockets = in_transit.tcp_sockets_in_images(folder)
         if self._alone and not sockets:
             return
-        listeners = {isk.ino for isk in sockets if isk.state == State.LISTEN}
+        listeners = {isk.ino for isk in sockets if isk.state == TcpState.LISTEN}
         with self._network():
             expires = time.monotonic() - self._since > self._limit.total_seconds()
             if not self._alone and (expires or not listeners <= self._listeners):
-                self._hold_back(listeners)  # until the other trees are locked too, they may connect
+                self._block_new_connections(
+                    listeners
+                )  # until the other trees are locked too, they may connect
             found = in_transit.find(listeners)
             self._receivers = in_transit.receiving(sockets)
             self.refuse_awaited(found)
             if found:
-                wire = real_addresses.Wire(root_pid)
+                wire = real_addresses.AddressResolver(root_pid)
                 found = [one._replace(remote=_real_remote(wire, one)) for one in found]
         words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
-        self.facts = {"unheld": found, "addresses": [str(plain(a)) for a in map(from_words, words) if a]}
+        self.facts = {"unheld": found, "addresses": [str(unmapped(a)) for a in map(from_words, words) if a]}
 
-    def refuse_awaited(self, ends: Iterable[Unheld]) -> None:
+    def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
         """After :meth:`check`.
 
         :raises ConnectionInTransitError: the tree has the other end of one of these.
@@ -134,7 +136,7 @@ class Drain:
                     self._space, self._listeners = None, set()
 
 
-def rules(table: str, listeners: Iterable[Socket], lifetime: timedelta, *, alone: bool) -> str:
+def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
     """The nft commands that recreate the table; pure."""
     places = {(one.local, one.local_port) for one in listeners}
     ports = ", ".join(sorted({str(port) for _, port in places}))
@@ -154,7 +156,7 @@ def rules(table: str, listeners: Iterable[Socket], lifetime: timedelta, *, alone
     return lock.rules(table, []) + "\n".join(lines)
 
 
-def refuse_awaited_by(tree: Tree, ends: Collection[Unheld]) -> None:
+def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
     """For a stopped tree in our network namespace that is not dumped.
 
     :raises ConnectionInTransitError: it has the other end of one of these.
@@ -175,7 +177,7 @@ def _socket_inodes(tree: Tree) -> Iterator[int]:
                         yield int(target[8:-1])
 
 
-def _real_remote(wire: real_addresses.Wire, one: Unheld) -> str:
+def _real_remote(wire: real_addresses.AddressResolver, one: InTransitEnd) -> str:
     with suppress(real_addresses.UntraceableConnectionError):  # it may be anybody's
         return wire.remote(Flow("tcp", one.local, one.local_port, one.remote, one.remote_port))
     return one.remote

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import tcp_diag
-from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, Socket, State
+from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpState
 
-Ports = tuple[int, int]
+PortPair = tuple[int, int]
 """The local and the remote port of a connection. They identify it well enough, and unlike its addresses they
 are the same on both sides of our redirects."""
 
@@ -31,7 +31,7 @@ class ConnectionInTransitError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Unheld(NamedTuple):
+class InTransitEnd(NamedTuple):
     """Crosses the wire as a JSON list."""
 
     local: str
@@ -46,7 +46,7 @@ class Unheld(NamedTuple):
     """Nothing but a FIN is left to read or to deliver."""
 
     @property
-    def other_end(self) -> Ports:
+    def other_end(self) -> PortPair:
         return self.remote_port, self.local_port
 
     @property
@@ -60,55 +60,57 @@ class Unheld(NamedTuple):
         return f"{local} -> {remote} is closed, and its receiver has not read enough to take the rest"
 
 
-def find(listeners: Collection[int]) -> list[Unheld]:
+def find(listeners: Collection[int]) -> list[InTransitEnd]:
     """The queues of these listeners (inodes), and the closed sockets of our network namespace, whose former
     owner the kernel does not tell."""
     # In this order no connection slips through: it goes from SYN_RECV to the queue.
-    found = tcp_diag.sockets(State.SYN_RECV, *DELIVERING)
-    ours = [one for one in tcp_diag.sockets(State.LISTEN) if one.inode in listeners]
+    found = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
+    ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in listeners]
     for port in {one.local_port for one in ours if one.unread}:
-        found += tcp_diag.sockets(State.ESTABLISHED, State.CLOSE_WAIT, port=port)
+        found += tcp_diag.sockets(TcpState.ESTABLISHED, TcpState.CLOSE_WAIT, port=port)
     return [
-        _described(one)
+        _from_socket(one)
         for one in found
-        if not one.inode and (one.state in DELIVERING or any(_came_to(at, one) for at in ours))
+        if not one.inode and (one.state in DELIVERING or any(_belongs_to_listener(at, one) for at in ours))
     ]
 
 
-def _came_to(listener: Socket, one: Socket) -> bool:
+def _belongs_to_listener(listener: TcpSocket, one: TcpSocket) -> bool:
     if listener.local.is_unspecified:
         return listener.local_port == one.local_port and listener.local.version >= one.local.version
     return listener[:2] == one[:2]
 
 
-def _described(one: Socket) -> Unheld:
-    queued, complete = one.state not in DELIVERING, one.state == State.CLOSE_WAIT
+def _from_socket(one: TcpSocket) -> InTransitEnd:
+    queued, complete = one.state not in DELIVERING, one.state == TcpState.CLOSE_WAIT
     empty = complete and one.unread <= 1 if queued else one.unacknowledged <= 1
-    return Unheld(str(one.local), one.local_port, str(one.remote), one.remote_port, queued, complete, empty)
+    return InTransitEnd(
+        str(one.local), one.local_port, str(one.remote), one.remote_port, queued, complete, empty
+    )
 
 
-def imaged(folder: Path) -> list[Any]:
+def tcp_sockets_in_images(folder: Path) -> list[Any]:
     """The TCP sockets of a skeleton (images/sk-inet.proto)."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     return [entry.isk for entry in entries if entry.isk.proto == IPPROTO_TCP]
 
 
-def receiving(sockets: Iterable[Any]) -> set[Ports]:
-    """Those of :func:`imaged` that expect more from their other end."""
+def receiving(sockets: Iterable[Any]) -> set[PortPair]:
+    """Those of :func:`tcp_sockets_in_images` that expect more from their other end."""
     return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
 
 
-def awaited(unheld: Iterable[Unheld], receivers: Collection[Ports]) -> Iterator[Unheld]:
+def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> Iterator[InTransitEnd]:
     """Those whose other end is among the receivers."""
     return (one for one in unheld if one.other_end in receivers)
 
 
-def refuse(unheld: Iterable[Unheld]) -> None:
+def refuse(unheld: Iterable[InTransitEnd]) -> None:
     """:raises ConnectionInTransitError: there is any."""
-    if lines := described(list(unheld)):
+    if lines := evidence_lines(list(unheld)):
         raise ConnectionInTransitError(evidence=lines)
 
 
-def described(unheld: Sequence[Unheld], most: int = 5) -> list[str]:
+def evidence_lines(unheld: Sequence[InTransitEnd], most: int = 5) -> list[str]:
     """Lines of evidence."""
     return [*map(str, unheld[:most]), *([f"and {len(unheld) - most} more"] if unheld[most:] else [])]

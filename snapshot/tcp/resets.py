@@ -15,16 +15,16 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net.tcp_diag import RECEIVING
 from cw_snapshot.snapshot.network import lock
-from cw_snapshot.snapshot.network.addresses import Address, from_words, plain
+from cw_snapshot.snapshot.network.addresses import Address, from_words, unmapped
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.tcp import in_transit
-from cw_snapshot.snapshot.tcp.in_transit import Ports
+from cw_snapshot.snapshot.tcp.in_transit import PortPair
 
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
 _RST, _HOPS = 0x04, 64
 
 
-def outside(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[Ports]]:
+def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[PortPair]]:
     """For each tree of a job, the connections whose other end is in none of them; pure.
 
     :param trees: their sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
@@ -34,18 +34,18 @@ def outside(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[Ports]]:
     return [sorted({(flow.local_port, flow.remote_port) for flow in tree} - inside) for tree in flows]
 
 
-def reset(folder: Path, connections: Collection[Ports]) -> Iterator[str]:
+def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
     """Give these connections of a rebuilt skeleton a RST in the name of their other end. Unread data stays.
     One that is still connecting is left to go on, and one that has received its FIN waits for nothing.
 
     :returns: notes on those for which that failed.
     """
-    for isk in in_transit.imaged(folder) if connections else ():
+    for isk in in_transit.tcp_sockets_in_images(folder) if connections else ():
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
         if not (local and remote and isk.state in RECEIVING and (isk.src_port, isk.dst_port) in connections):
             continue
         stream = images.head(folder / f"tcp-stream-{isk.ino:x}.img", "tcp_stream", "tcp_stream_entry")
-        ours, theirs = plain(local), plain(remote)
+        ours, theirs = unmapped(local), unmapped(remote)
         try:
             family = socket.AF_INET if ours.version == 4 else socket.AF_INET6
             with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:

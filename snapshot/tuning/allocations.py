@@ -9,45 +9,49 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.tuning.records import Allocation
+from cw_snapshot.snapshot.tuning.records import CpuAllocation
 
 _SYSTEM = Path("/sys/devices/system")
 
 
-def numbers(text: str) -> tuple[int, ...]:
+def parse_id_list(text: str) -> tuple[int, ...]:
     """The numbers of a list like `0-3,8` (cpuset(7))."""
     spans = re.findall(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", text)
     return tuple(sorted({n for first, last in spans for n in range(int(first), int(last or first) + 1)}))
 
 
-def _listed(path: Path) -> tuple[int, ...]:
+def _read_id_list(path: Path) -> tuple[int, ...]:
     try:
-        return numbers(path.read_text())
+        return parse_id_list(path.read_text())
     except OSError:  # no NUMA, or no /sys
         return ()
 
 
 def nodes_of(pid: int) -> tuple[int, ...]:
     """The NUMA nodes whose memory a process may use."""
-    return numbers(procfs.status(pid).get("Mems_allowed_list", "0"))
+    return parse_id_list(procfs.status(pid).get("Mems_allowed_list", "0"))
 
 
-def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> Allocation:
+def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> CpuAllocation:
     """The allocation with these CPUs and NUMA nodes of this machine."""
     node_of = {
         cpu: node
-        for node in _listed(_SYSTEM / "node/online")
-        for cpu in _listed(_SYSTEM / f"node/node{node}/cpulist")
+        for node in _read_id_list(_SYSTEM / "node/online")
+        for cpu in _read_id_list(_SYSTEM / f"node/node{node}/cpulist")
     }
 
     def position(cpu: int) -> tuple[int, tuple[int, ...], int]:
-        return node_of.get(cpu, 0), _listed(_SYSTEM / f"cpu/cpu{cpu}/topology/thread_siblings_list"), cpu
+        return (
+            node_of.get(cpu, 0),
+            _read_id_list(_SYSTEM / f"cpu/cpu{cpu}/topology/thread_siblings_list"),
+            cpu,
+        )
 
     ordered = tuple(sorted(cpus, key=position))
-    return Allocation(ordered, tuple(node_of.get(cpu, 0) for cpu in ordered), nodes)
+    return CpuAllocation(ordered, tuple(node_of.get(cpu, 0) for cpu in ordered), nodes)
 
 
-class Origin:
+class InheritanceSource:
     """Where a tree's root has inherited its settings from."""
 
     def __init__(self, root: int) -> None:
@@ -64,7 +68,7 @@ class Origin:
     def cpus(self) -> set[int]:
         """As they are now: Kubernetes keeps changing those of pods that share CPUs."""
         with suppress(OSError):
-            return set(_listed(self._cpuset)) if self._cpuset else os.sched_getaffinity(self.pid)
+            return set(_read_id_list(self._cpuset)) if self._cpuset else os.sched_getaffinity(self.pid)
         return set()
 
 

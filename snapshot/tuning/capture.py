@@ -13,27 +13,35 @@ from typing import Any, TypeVar
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.tuning import allocations, numa_policies, tcp_options
-from cw_snapshot.snapshot.tuning.records import MOST_CPUS, Policy, Process, Range, TcpOptions, Threads, Tuning
+from cw_snapshot.snapshot.tuning.records import (
+    MAX_CPUS,
+    NumaPolicy,
+    PolicyRange,
+    ProcessTuning,
+    TcpOptions,
+    ThreadTuning,
+    Tuning,
+)
 
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, OSError)
 _SMALL = 64 << 20
 """Bytes of a first mapping that we walk once for each thread."""
-_WALKERS = 8
+_READER_THREADS = 8
 IOPRIO_OF_THREAD = 1
 """IOPRIO_WHO_PROCESS."""
 _LIBC = ctypes.CDLL(None)
 
 
 @dataclass(slots=True)
-class _Seen:
+class _ProcessSample:
     """A process before the pause."""
 
-    threads: dict[int, Threads] = field(default_factory=dict)
+    threads: dict[int, ThreadTuning] = field(default_factory=dict)
     """By our tid; each alone, and without its CPUs."""
-    ranges: list[Range] = field(default_factory=list)
+    ranges: list[PolicyRange] = field(default_factory=list)
     coredump_filter: int | None = None
     sockets: dict[TcpOptions, int] = field(default_factory=dict)
 
@@ -44,18 +52,18 @@ def _number(tid: int, name: str, base: int) -> int | None:
     return None
 
 
-def _thread(tid: int, policy: Policy | None) -> Threads:
+def _thread(tid: int, policy: NumaPolicy | None) -> ThreadTuning:
     priority = _LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
     slack = _number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
-    return Threads((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
+    return ThreadTuning((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
 
 
-def _own(value: _T, inherited: _T) -> _T | None:
+def _unless_inherited(value: _T, inherited: _T) -> _T | None:
     return None if value == inherited else value
 
 
-def _look(member: Member) -> _Seen:
-    seen = _Seen(coredump_filter=_number(member.pid, "coredump_filter", 16))
+def _sample(member: TreeProcess) -> _ProcessSample:
+    seen = _ProcessSample(coredump_filter=_number(member.pid, "coredump_filter", 16))
     with suppress(*_GONE):
         seen.sockets = tcp_options.read(member.pid)
     main, each = None, False
@@ -74,46 +82,46 @@ def _look(member: Member) -> _Seen:
                 seen.threads[tid] = _thread(tid, numa_policies.of_first_mapping(tid) if each else main)
         # A range with the main thread's policy shows only through a thread that has another.
         other = next((tid for tid, one in seen.threads.items() if one.policy not in (None, main)), 0)
-        if other and main != Policy():
+        if other and main != NumaPolicy():
             seen.ranges += (
                 r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main
             )
     return seen
 
 
-def _ranges(shown: dict[int, Policy], ends: dict[int, int], but: Policy | None) -> list[Range]:
-    return [Range(at, ends[at], policy) for at, policy in shown.items() if policy != but and at in ends]
+def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy | None) -> list[PolicyRange]:
+    return [PolicyRange(at, ends[at], policy) for at, policy in shown.items() if policy != but and at in ends]
 
 
-class Survey:
+class TuningCapture:
     """One tree. Call the methods in the order they are defined."""
 
     def __init__(self) -> None:
-        self._origin: allocations.Origin | None = None
-        self._inherited = Threads(policy=Policy())
+        self._origin: allocations.InheritanceSource | None = None
+        self._inherited = ThreadTuning(policy=NumaPolicy())
         self._filter: int | None = None
-        self._seen: dict[Member, _Seen] = {}
+        self._seen: dict[TreeProcess, _ProcessSample] = {}
         self._given: set[int] = set()
-        self._masks: dict[Member, dict[int, bytes]] = {}
+        self._masks: dict[TreeProcess, dict[int, bytes]] = {}
 
-    def look(self, tree: Tree) -> None:
+    def read_before_pause(self, tree: Tree) -> None:
         """While the job runs, for it walks all page tables. Only the first call counts."""
         if self._origin is not None:
             return
-        self._origin = origin = allocations.Origin(tree.root.pid)
+        self._origin = origin = allocations.InheritanceSource(tree.root.pid)
         self._filter = _number(origin.pid, "coredump_filter", 16)
         with suppress(*_GONE):
-            self._inherited = _thread(origin.pid, Policy())  # stays if the kernel has no NUMA
+            self._inherited = _thread(origin.pid, NumaPolicy())  # stays if the kernel has no NUMA
             self._inherited = _thread(origin.pid, numa_policies.of_first_mapping(origin.pid))
-        with ThreadPoolExecutor(_WALKERS) as pool:
-            self._seen = dict(zip(tree.living, pool.map(_look, tree.living), strict=True))
+        with ThreadPoolExecutor(_READER_THREADS) as pool:
+            self._seen = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
 
     def read_cpus(self, tree: Tree) -> None:
         """In the pause, because libraries pin a thread for a moment."""
         assert self._origin is not None
-        self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MOST_CPUS // 8)
+        self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
         for member in tree.living:
-            seen, masks = self._seen.setdefault(member, _Seen()), self._masks.setdefault(member, {})
+            seen, masks = self._seen.setdefault(member, _ProcessSample()), self._masks.setdefault(member, {})
             with suppress(*_GONE):
                 for tid in procfs.thread_ids(member.pid):
                     if not _LIBC.sched_getaffinity(tid, len(mask), mask):
@@ -121,7 +129,7 @@ class Survey:
                             seen.threads[tid] = self._new_thread(member, tid)
                         masks[tid] = mask.raw
 
-    def _new_thread(self, member: Member, tid: int) -> Threads:
+    def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
         """Most likely it has inherited from the main thread of its process, or of the parent."""
         like = self._seen[member].threads.get(member.pid)
         if like is None:
@@ -129,7 +137,7 @@ class Survey:
             like = next(
                 (seen.threads[parent] for seen in self._seen.values() if parent in seen.threads), None
             )
-        return replace(like or Threads(), tids=(procfs.ns_pid(tid),))
+        return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
     def metadata(self, folder: Path | None = None) -> dict[str, Any]:
         """Empty if the job has tuned nothing.
@@ -140,21 +148,23 @@ class Survey:
         given = self._given.union(*cpus.values())
         pinned = {mask: some for mask, some in cpus.items() if set(some) not in (given, self._given)}
         processes = [self._process(member, pinned, folder) for member in self._masks]
-        if not (tuned := tuple(p for p in processes if p != Process(p.pid))):
+        if not (tuned := tuple(p for p in processes if p != ProcessTuning(p.pid))):
             return {}
         assert self._origin is not None
         return {"tuning": Tuning(allocations.describe(given, self._origin.nodes), tuned).to_json()}
 
-    def _process(self, member: Member, pinned: dict[bytes, tuple[int, ...]], folder: Path | None) -> Process:
+    def _process(
+        self, member: TreeProcess, pinned: dict[bytes, tuple[int, ...]], folder: Path | None
+    ) -> ProcessTuning:
         seen, usual = self._seen[member], self._inherited
-        alike = defaultdict[Threads, list[int]](list)
+        alike = defaultdict[ThreadTuning, list[int]](list)
         for tid, mask in self._masks[member].items():
             one = seen.threads[tid]
-            own = Threads(
+            own = ThreadTuning(
                 cpus=pinned.get(mask),
-                policy=_own(one.policy, usual.policy),
-                io_priority=_own(one.io_priority, usual.io_priority),
-                timer_slack=_own(one.timer_slack, usual.timer_slack),
+                policy=_unless_inherited(one.policy, usual.policy),
+                io_priority=_unless_inherited(one.io_priority, usual.io_priority),
+                timer_slack=_unless_inherited(one.timer_slack, usual.timer_slack),
             )
             alike[own] += one.tids
         ranges = sorted(seen.ranges, key=lambda r: r.start)
@@ -162,16 +172,18 @@ class Survey:
             vmas = images.vmas(folder, member.ns_pid)
             starts, ends = {v.start for v in vmas}, {v.end for v in vmas}
             ranges = [r for r in ranges if r.start in starts and r.end in ends]
-        threads = tuple(replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != Threads())
-        sockets = tcp_options.dumped(folder, member.ns_pid, seen.sockets) if folder else ()
-        dumps = _own(seen.coredump_filter, self._filter)
-        return Process(member.ns_pid, threads, tuple(ranges), dumps, sockets)
+        threads = tuple(
+            replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != ThreadTuning()
+        )
+        sockets = tcp_options.still_in_images(folder, member.ns_pid, seen.sockets) if folder else ()
+        dumps = _unless_inherited(seen.coredump_filter, self._filter)
+        return ProcessTuning(member.ns_pid, threads, tuple(ranges), dumps, sockets)
 
 
 def tuning_of(tree: Tree) -> dict[str, Any]:
-    """:meth:`Survey.metadata` of a tree that keeps running."""
-    survey = Survey()
-    survey.look(tree)
+    """:meth:`TuningCapture.metadata` of a tree that keeps running."""
+    survey = TuningCapture()
+    survey.read_before_pause(tree)
     survey.read_cpus(tree)
     return survey.metadata()
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.tuning.records import Allocation, Policy, Process, Threads, Tuning
+from cw_snapshot.snapshot.tuning.records import CpuAllocation, NumaPolicy, ProcessTuning, ThreadTuning, Tuning
 
 _CLASS_SHIFT, _UNPRIVILEGED = 13, (0, 2, 3)
 """linux/ioprio.h: the classes none, best-effort and idle."""
@@ -30,7 +30,7 @@ _WARNINGS = {
 }
 
 
-def cpu_map(old: Allocation, new: Allocation, used: set[int]) -> dict[int, int] | None:
+def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int, int] | None:
     """A different CPU of the new allocation for each of the `used` ones; None if it has too few."""
     if set(old.cpus) <= set(new.cpus):
         return {cpu: cpu for cpu in used}
@@ -43,7 +43,7 @@ def cpu_map(old: Allocation, new: Allocation, used: set[int]) -> dict[int, int] 
     return None
 
 
-def node_map(old: Allocation, new: Allocation) -> dict[int, int]:
+def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
     """The counterparts of the NUMA nodes that have one. Memory follows the CPUs."""
     before, now = (list(dict.fromkeys(one.cpu_nodes)) for one in (old, new))
     if set(old.cpus) <= set(new.cpus) and old.nodes == new.nodes:
@@ -54,12 +54,14 @@ def node_map(old: Allocation, new: Allocation) -> dict[int, int]:
     return found | {was: node for was, node in zip(before, now, strict=True) if node in new.nodes}
 
 
-def fit(tuning: Tuning, new: Allocation, *, sve: bool = False) -> tuple[tuple[Process, ...], list[Finding]]:
+def fit(
+    tuning: Tuning, new: CpuAllocation, *, sve: bool = False
+) -> tuple[tuple[ProcessTuning, ...], list[Finding]]:
     """The processes as they are to be tuned here, and warnings about what is dropped.
 
     :param sve: policies can't be set.
     """
-    fitting = _Fitting(tuning, new)
+    fitting = _TuningFitter(tuning, new)
     processes = tuple(map(fitting.process, tuning.processes))
     if sve and (some := [p for p in processes if p.ranges or any(t.policy for t in p.threads)]):
         fitting.dropped["numa-policy-sve"] = f"pid {some[0].pid}"
@@ -67,21 +69,23 @@ def fit(tuning: Tuning, new: Allocation, *, sve: bool = False) -> tuple[tuple[Pr
     return processes, [Finding(c, Severity.WARNING, _WARNINGS[c][0], why, _WARNINGS[c][1]) for c, why in told]
 
 
-class _Fitting:
-    def __init__(self, tuning: Tuning, new: Allocation) -> None:
+class _TuningFitter:
+    def __init__(self, tuning: Tuning, new: CpuAllocation) -> None:
         self._old, self._new = tuning.allocation, new
         used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
         self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
         self.dropped: dict[str, str] = {}
         """The first evidence for each warning."""
         if self._cpus is None:
-            self.dropped["cpu-affinity"] = f"pinned to CPUs {_text(used)}; here it has {_text(new.cpus)}"
+            self.dropped["cpu-affinity"] = (
+                f"pinned to CPUs {_format_id_list(used)}; here it has {_format_id_list(new.cpus)}"
+            )
 
-    def process(self, process: Process) -> Process:
+    def process(self, process: ProcessTuning) -> ProcessTuning:
         ranges = (replace(r, policy=p) for r in process.ranges if (p := self._policy(process.pid, r.policy)))
         return replace(process, threads=tuple(self._threads(process)), ranges=tuple(ranges))
 
-    def _threads(self, process: Process) -> Iterator[Threads]:
+    def _threads(self, process: ProcessTuning) -> Iterator[ThreadTuning]:
         for one in process.threads:
             priority = one.io_priority
             if priority is not None and priority >> _CLASS_SHIFT not in _UNPRIVILEGED:
@@ -91,7 +95,7 @@ class _Fitting:
             policy = one.policy and self._policy(process.pid, one.policy)
             yield replace(one, cpus=cpus, policy=policy, io_priority=priority)
 
-    def _policy(self, pid: int, policy: Policy) -> Policy | None:
+    def _policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
         if not policy.nodes:
             return policy
         if nodes := _mapped(policy.nodes, self._nodes):
@@ -99,8 +103,9 @@ class _Fitting:
             return replace(policy, nodes=self._new.nodes if everywhere else nodes)
         if policy.nodes == self._old.nodes:
             return replace(policy, nodes=self._new.nodes)
-        here = f"here it has CPUs on {_text(self._new.cpu_nodes)} and memory on {_text(self._new.nodes)}"
-        self.dropped.setdefault("numa-policy", f"pid {pid} names {_text(policy.nodes)}; {here}")
+        cpus_on, memory_on = _format_id_list(self._new.cpu_nodes), _format_id_list(self._new.nodes)
+        here = f"here it has CPUs on {cpus_on} and memory on {memory_on}"
+        self.dropped.setdefault("numa-policy", f"pid {pid} names {_format_id_list(policy.nodes)}; {here}")
         return None
 
 
@@ -109,7 +114,7 @@ def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int,
     return tuple(sorted(counterparts[one] for one in ids)) if counterparts.keys() >= set(ids) else ()
 
 
-def _text(ids: Iterable[int]) -> str:
+def _format_id_list(ids: Iterable[int]) -> str:
     """Like `0-3,8`."""
     known = set(ids)
     firsts, lasts = (sorted(one for one in known if one + step not in known) for step in (-1, 1))

@@ -23,12 +23,12 @@ _NO_LOGIN = 0xFFFFFFFF
 _WORD = 64
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
-_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
+_SIGNALS_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
 """The caller is our own command, and what it does about these says nothing about its user's wishes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Inherited:
+class InheritedSettings:
     """The defaults are those of a process that nobody has changed. None and () leave the starter's value."""
 
     oom_score_adj: int = 0
@@ -60,15 +60,15 @@ class Inherited:
             if value not in (None, ())
         ]
 
-    def for_restore(self) -> Inherited:
+    def for_restore(self) -> InheritedSettings:
         """Only what criu leaves to inheritance. It skips a score of 0 and an unset login uid
         (criu/cr-restore.c, prepare_proc_misc), and may be unable to replace a login uid that is set. It
         runs as root, so it does not get the caller's personality."""
-        return Inherited(
+        return InheritedSettings(
             self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
         )
 
-    def with_room_for_networking(self) -> Inherited:
+    def with_network_limits(self) -> InheritedSettings:
         """With at least our own limits on locked memory and open files. An agent's service sets these two for
         its jobs: under a login shell's, RDMA fails and rank 0 runs out of sockets."""
         limits = list(self.limits)
@@ -82,17 +82,17 @@ class Inherited:
         return json.dumps(asdict(replace(self, cpus=(), numa=())))
 
     @classmethod
-    def from_wire(cls, text: str) -> Inherited:
+    def from_wire(cls, text: str) -> InheritedSettings:
         """The defaults for an empty text. Names of later releases are left out."""
         told, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
         values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in told.items()}
         return cls(**{name: values[name] for name in known & values.keys()})
 
 
-PLAIN = Inherited()
+DEFAULT_SETTINGS = InheritedSettings()
 
 
-def of_process(pid: int) -> Inherited:
+def of_process(pid: int) -> InheritedSettings:
     """:raises ProcessGoneError, OSError: it has exited."""
     status, base = procfs.status(pid), procfs.PROC / str(pid)
 
@@ -108,13 +108,13 @@ def of_process(pid: int) -> Inherited:
     with suppress(OSError):  # the kernel has no NUMA
         if policy := numa_policies.of_first_mapping(pid):
             numa = (policy.mode, *numa_policies.mask(policy))
-    return Inherited(
-        oom_score_adj=number("oom_score_adj", 10, PLAIN.oom_score_adj),
-        coredump_filter=number("coredump_filter", 16, PLAIN.coredump_filter),
+    return InheritedSettings(
+        oom_score_adj=number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
+        coredump_filter=number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
         io_priority=max(0, ctypes.CDLL(None).syscall(call_number("ioprio_get"), 1, pid)),
-        timer_slack=number("timerslack_ns", 10, 0) or PLAIN.timer_slack,
+        timer_slack=number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
         loginuid=number("loginuid", 10, _NO_LOGIN),
-        ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SET_BY_US),
+        ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SIGNALS_SET_BY_US),
         limits=tuple(-1 if word == "unlimited" else int(word) for row in rows for word in row),
         scheduler=(os.sched_getscheduler(pid), os.sched_getparam(pid).sched_priority),
         nice=os.getpriority(os.PRIO_PROCESS, pid),

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.tuning.allocations import numbers
-from cw_snapshot.snapshot.tuning.records import MOST_NODES, Policy
+from cw_snapshot.snapshot.tuning.allocations import parse_id_list
+from cw_snapshot.snapshot.tuning.records import MAX_NUMA_NODES, NumaPolicy
 
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
 PREFER, BIND, PREFER_MANY = 1, 2, 5
@@ -22,26 +22,26 @@ _LINE = re.compile(
 )
 _PAST_POLICY = re.compile(rb"\w+ .*(\n|(?<!weighted) [^(])")
 _LIBC = ctypes.CDLL(None)
-_Mask = ctypes.c_ulong * (MOST_NODES // 64)
+_Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 
-def parse(line: str) -> tuple[int, Policy] | None:
+def parse(line: str) -> tuple[int, NumaPolicy] | None:
     """The address and the policy of a line of numa_maps; None for a mode that we don't know."""
     if not (found := _LINE.match(line)):
         return None
     address, mode, flags, nodes = found.groups("")
     bits = sum({_FLAGS.get(flag, 0) for flag in flags.split("|")})
-    return int(address, 16), Policy(_MODES.index(mode) | bits, numbers(nodes))
+    return int(address, 16), NumaPolicy(_MODES.index(mode) | bits, parse_id_list(nodes))
 
 
-def of_mappings(tid: int) -> dict[int, Policy]:
+def of_mappings(tid: int) -> dict[int, NumaPolicy]:
     """By its start, the policy of each mapping, or the thread's where it has none. Slow: walks all page
     tables."""
     with open(f"/proc/{tid}/numa_maps", errors="replace", newline="\n") as lines:  # noqa: PTH123
         return dict(filter(None, map(parse, lines)))
 
 
-def of_first_mapping(tid: int) -> Policy | None:
+def of_first_mapping(tid: int) -> NumaPolicy | None:
     """The first of :func:`of_mappings`. The kernel walks a mapping only when its line is needed
     (fs/seq_file.c, seq_read_iter), so we read no more than the policy."""
     fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
@@ -55,16 +55,16 @@ def of_first_mapping(tid: int) -> Policy | None:
     return found[1] if found else None
 
 
-def mask(policy: Policy) -> list[int]:
+def mask(policy: NumaPolicy) -> list[int]:
     """Its nodes as the kernel's words."""
     bits = sum(1 << node for node in set(policy.nodes))
-    return [bits >> at & (1 << 64) - 1 for at in range(0, MOST_NODES, 64)]
+    return [bits >> at & (1 << 64) - 1 for at in range(0, MAX_NUMA_NODES, 64)]
 
 
 @contextmanager
-def following(policy: Policy) -> Iterator[None]:
+def thread_policy(policy: NumaPolicy) -> Iterator[None]:
     """Meanwhile the calling thread has this policy, if the kernel lets it."""
-    mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MOST_NODES + 1)
+    mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MAX_NUMA_NODES + 1)
     get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
     known = not _LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
     changed = known and not _LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)

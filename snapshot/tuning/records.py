@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-MOST_CPUS, MOST_NODES = 8192, 1024
+MAX_CPUS, MAX_NUMA_NODES = 8192, 1024
 """The kernel's largest NR_CPUS and MAX_NUMNODES."""
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class NumaPolicy:
     """A NUMA memory policy."""
 
     mode: int = 0
@@ -20,7 +20,7 @@ class Policy:
 
 
 @dataclass(frozen=True, slots=True)
-class Allocation:
+class CpuAllocation:
     """What a tree was given by whoever started it."""
 
     cpus: tuple[int, ...]
@@ -32,24 +32,24 @@ class Allocation:
 
 
 @dataclass(frozen=True, slots=True)
-class Threads:
+class ThreadTuning:
     """Threads of one process that are tuned alike."""
 
     tids: tuple[int, ...] = ()
     cpus: tuple[int, ...] | None = None
-    policy: Policy | None = None
+    policy: NumaPolicy | None = None
     io_priority: int | None = None
     timer_slack: int | None = None
     """Nanoseconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class PolicyRange:
     """Memory with a policy of its own (mbind(2))."""
 
     start: int
     end: int
-    policy: Policy
+    policy: NumaPolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +63,12 @@ class TcpOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Process:
+class ProcessTuning:
     """Its ids are those of the job's pid namespace."""
 
     pid: int
-    threads: tuple[Threads, ...] = ()
-    ranges: tuple[Range, ...] = ()
+    threads: tuple[ThreadTuning, ...] = ()
+    ranges: tuple[PolicyRange, ...] = ()
     coredump_filter: int | None = None
     sockets: tuple[TcpOptions, ...] = ()
 
@@ -77,8 +77,8 @@ class Process:
 class Tuning:
     """The processes of a tree that differ from what they inherited."""
 
-    allocation: Allocation
-    processes: tuple[Process, ...]
+    allocation: CpuAllocation
+    processes: tuple[ProcessTuning, ...]
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self, dict_factory=lambda pairs: {k: _plain(v) for k, v in pairs if v is not None})
@@ -86,7 +86,7 @@ class Tuning:
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Tuning:
         """The document must have been validated."""
-        allocation = Allocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
+        allocation = CpuAllocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
         return cls(allocation, tuple(map(_process, document["processes"])))
 
 
@@ -94,13 +94,13 @@ def _plain(value: object) -> object:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _policy(told: Mapping[str, Any]) -> Policy:
-    return Policy(told["mode"], tuple(told["nodes"]))
+def _policy(told: Mapping[str, Any]) -> NumaPolicy:
+    return NumaPolicy(told["mode"], tuple(told["nodes"]))
 
 
-def _process(told: Mapping[str, Any]) -> Process:
+def _process(told: Mapping[str, Any]) -> ProcessTuning:
     threads = (
-        Threads(
+        ThreadTuning(
             tuple(one["tids"]),
             tuple(one["cpus"]) if "cpus" in one else None,
             _policy(one["policy"]) if "policy" in one else None,
@@ -109,6 +109,6 @@ def _process(told: Mapping[str, Any]) -> Process:
         )
         for one in told["threads"]
     )
-    ranges = (Range(one["start"], one["end"], _policy(one["policy"])) for one in told["ranges"])
+    ranges = (PolicyRange(one["start"], one["end"], _policy(one["policy"])) for one in told["ranges"])
     sockets = tuple(TcpOptions(**one) for one in told["sockets"])
-    return Process(told["pid"], tuple(threads), tuple(ranges), told.get("coredump_filter"), sockets)
+    return ProcessTuning(told["pid"], tuple(threads), tuple(ranges), told.get("coredump_filter"), sockets)

@@ -22,9 +22,9 @@ from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.pages import ProcessSink
 from cw_snapshot.snapshot.tuning import allocations, fitting, numa_policies, tcp_options
 from cw_snapshot.snapshot.tuning.capture import IOPRIO_OF_THREAD
-from cw_snapshot.snapshot.tuning.records import Policy, Process, Threads, Tuning
+from cw_snapshot.snapshot.tuning.records import NumaPolicy, ProcessTuning, ThreadTuning, Tuning
 
-Write = Callable[[int, Sequence[Piece]], None]
+WritePieces = Callable[[int, Sequence[Piece]], None]
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -42,7 +42,7 @@ class RestoredTuning:
         except (ProcessLookupError, procfs.ProcessGoneError):  # a restore outlives its caller
             self._cpus, nodes = os.sched_getaffinity(0), allocations.nodes_of(os.getpid())
         self._giver = giver
-        self._processes: dict[int, Process] = {}
+        self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
         self.findings: list[Finding] = []
         """Warnings about what can't be restored here."""
@@ -55,7 +55,7 @@ class RestoredTuning:
             if len(new.nodes) > 1:
                 self._node_of = dict(zip(new.cpus, new.cpu_nodes, strict=False))
 
-    def write(self, pid: int, write: Write, pieces: Sequence[Piece]) -> None:
+    def write(self, pid: int, write: WritePieces, pieces: Sequence[Piece]) -> None:
         """Write pages of a process to the NUMA nodes where it would have put them.
 
         A page that we write for it follows our own thread's policy (mm/mempolicy.c, get_vma_policy).
@@ -63,20 +63,20 @@ class RestoredTuning:
         if (process := self._processes.get(pid)) is None:
             write(pid, pieces)
             return
-        usual, parts = self._usual(process), defaultdict[Policy | None, list[Piece]](list)
-        for policy, piece in _cut(process, pieces):
+        usual, parts = self._default_policy(process), defaultdict[NumaPolicy | None, list[Piece]](list)
+        for policy, piece in _split_by_range(process, pieces):
             parts[policy or usual].append(piece)
         for policy, some in parts.items():
-            with numa_policies.following(_without_oom(policy)) if policy else nullcontext():
+            with numa_policies.thread_policy(_without_oom(policy)) if policy else nullcontext():
                 write(pid, some)
 
-    def _usual(self, process: Process) -> Policy | None:
+    def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
         """The main thread's policy, or else the node to which it is pinned."""
-        main = next((one for one in process.threads if process.pid in one.tids), Threads())
+        main = next((one for one in process.threads if process.pid in one.tids), ThreadTuning())
         if main.policy and main.policy.nodes:
             return main.policy
         nodes = {self._node_of[cpu] for cpu in main.cpus or () if cpu in self._node_of}
-        return Policy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
+        return NumaPolicy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
         """Tune a tree that criu has released, and that is still stopped. Returns notes for the user.
@@ -84,7 +84,7 @@ class RestoredTuning:
         :raises InjectedCallFailedError: a thread may have been left changed.
         """
         failed: dict[str, str] = {}
-        calls: list[injected_calls.Call] = []
+        calls: list[injected_calls.InjectedCall] = []
         with suppress(OSError, procfs.ProcessGoneError):
             if self._giver and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
                 for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
@@ -103,7 +103,7 @@ class RestoredTuning:
         return [f"the job's {what} could not be restored ({why})" for what, why in failed.items()]
 
 
-class PlacingSink:
+class NumaPlacingSink:
     """A process's sink, whose pages go where :meth:`RestoredTuning.write` puts them."""
 
     def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
@@ -117,7 +117,9 @@ class PlacingSink:
         self._sink.zero(start, nbytes)
 
 
-def _cut(process: Process, pieces: Sequence[Piece]) -> Iterator[tuple[Policy | None, Piece]]:
+def _split_by_range(
+    process: ProcessTuning, pieces: Sequence[Piece]
+) -> Iterator[tuple[NumaPolicy | None, Piece]]:
     """The pieces, cut at the ends of the ranges, each with its range's policy."""
     ranges = process.ranges
     for start, data in pieces:
@@ -132,7 +134,7 @@ def _cut(process: Process, pieces: Sequence[Piece]) -> Iterator[tuple[Policy | N
             at = stop
 
 
-def _without_oom(policy: Policy) -> Policy:
+def _without_oom(policy: NumaPolicy) -> NumaPolicy:
     """If a node is full, a page elsewhere is better than the OOM killer."""
     if policy.mode & numa_policies.MODE_BITS != numa_policies.BIND:
         return policy
@@ -140,13 +142,13 @@ def _without_oom(policy: Policy) -> Policy:
 
 
 def _changes(
-    process: Process, pid: int, tids: Mapping[int, int]
+    process: ProcessTuning, pid: int, tids: Mapping[int, int]
 ) -> Iterator[tuple[str, Callable[[], object]]]:
     """All that can be set from outside."""
     if process.coredump_filter is not None:
-        yield "coredump filter", partial(_put, pid, "coredump_filter", process.coredump_filter)
+        yield "coredump filter", partial(_write_proc_file, pid, "coredump_filter", process.coredump_filter)
     for options in process.sockets:
-        yield "TCP options", partial(tcp_options.put, pid, options)
+        yield "TCP options", partial(tcp_options.apply, pid, options)
     for one in process.threads:
         for tid in filter(None, map(tids.get, one.tids)):
             if one.cpus:
@@ -154,10 +156,10 @@ def _changes(
             if one.io_priority is not None:
                 yield "I/O priority", partial(_set_io_priority, tid, one.io_priority)
             if one.timer_slack is not None:
-                yield "timer slack", partial(_put, tid, "timerslack_ns", one.timer_slack)
+                yield "timer slack", partial(_write_proc_file, tid, "timerslack_ns", one.timer_slack)
 
 
-def _put(tid: int, name: str, value: int) -> None:
+def _write_proc_file(tid: int, name: str, value: int) -> None:
     (procfs.PROC / str(tid) / name).write_text(str(value))
 
 
@@ -166,16 +168,18 @@ def _set_io_priority(tid: int, priority: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _calls(process: Process, pid: int, tids: Mapping[int, int]) -> Iterator[injected_calls.Call]:
+def _calls(
+    process: ProcessTuning, pid: int, tids: Mapping[int, int]
+) -> Iterator[injected_calls.InjectedCall]:
     """Only a thread itself can set a policy."""
 
-    def arguments(policy: Policy) -> tuple[int, bytes, int]:
+    def arguments(policy: NumaPolicy) -> tuple[int, bytes, int]:
         words = numa_policies.mask(policy)
         return policy.mode, struct.pack(f"={len(words)}Q", *words), 64 * len(words) + 1
 
     for r in process.ranges:
-        yield injected_calls.Call(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
+        yield injected_calls.InjectedCall(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
     for one in process.threads:
         for tid in filter(None, map(tids.get, one.tids)):
             if one.policy:
-                yield injected_calls.Call(tid, "set_mempolicy", arguments(one.policy))
+                yield injected_calls.InjectedCall(tid, "set_mempolicy", arguments(one.policy))

@@ -26,7 +26,7 @@ _NAME_BYTES = 16
 @contextmanager
 def _borrowed(pid: int, fd: int) -> Iterator[int]:
     """No socket object: making one can set O_NONBLOCK, which the job's descriptor shares."""
-    copy = procfs.copy_of(pid, fd)
+    copy = procfs.copy_descriptor(pid, fd)
     try:
         yield copy
     finally:
@@ -66,7 +66,7 @@ def read(pid: int) -> dict[TcpOptions, int]:
     return found
 
 
-def dumped(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
+def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
     """Those whose descriptor is still the same socket in criu's images."""
     if not seen:
         return ()
@@ -82,7 +82,7 @@ def dumped(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[T
     return tuple(one for one, inode in seen.items() if held.get(one.fd) == inode)
 
 
-def put(pid: int, options: TcpOptions) -> None:
+def apply(pid: int, options: TcpOptions) -> None:
     """:raises OSError: one can't be set."""
     with _borrowed(pid, options.fd) as copy:
         numbers = {

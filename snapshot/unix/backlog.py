@@ -17,14 +17,14 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.network.netns import network_of
-from cw_snapshot.snapshot.timing import Limits
+from cw_snapshot.snapshot.timing import TakeLimits
 from cw_snapshot.snapshot.unix import diag
 
-_PATIENCE = timedelta(seconds=2.5)
+_ACCEPT_TIMEOUT = timedelta(seconds=2.5)
 """For a take that has no limit on its pause."""
-_PATIENCE_ON_NODES = timedelta(seconds=1)
+_MULTI_TREE_ACCEPT_TIMEOUT = timedelta(seconds=1)
 """The other trees are paused meanwhile."""
 _WAITS = (call_number("wait4"), call_number("waitid"))
 _TURN = timedelta(milliseconds=20)
@@ -45,19 +45,19 @@ class NotAcceptedError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class _Blocked:
+class _BlockedListener:
     """A listener of the job, and the clients whose data a dump would lose."""
 
     listener: diag.UnixSocket
     clients: frozenset[int]
-    holders: Sequence[Member]
+    holders: Sequence[TreeProcess]
 
 
 def stop(
     tree: Tree,
     stop_all: Callable[[Tree], Tree],
     on_orphan: Callable[[int], None],
-    limits: Limits,
+    limits: TakeLimits,
     *,
     alone: bool,
 ) -> Tree:
@@ -68,8 +68,10 @@ def stop(
     :param alone: the tree is the whole job.
     :raises NotAcceptedError: four attempts that end so give the job half of the allowed pause to accept.
     """
-    patience = limits.pause / 8 if limits.pause else _PATIENCE
-    deadline = time.monotonic() + (patience if alone else min(patience, _PATIENCE_ON_NODES)).total_seconds()
+    patience = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
+    deadline = (
+        time.monotonic() + (patience if alone else min(patience, _MULTI_TREE_ACCEPT_TIMEOUT)).total_seconds()
+    )
     turn = 0
     while True:
         tree = stop_all(tree)
@@ -78,7 +80,7 @@ def stop(
                 # Without the job's other processes, the queue of even a saturated server runs empty. Its
                 # clients may have inherited the listener, so each of the holders gets its turn.
                 servers = {b.holders[turn % len(b.holders)] for b in blocked}
-                trees.go(_with_watched_children(tree, servers), tree.stopped_before)
+                trees.resume(_with_watched_children(tree, servers), tree.stopped_before)
                 _wait_for_accept(tree, blocked)
                 with suppress(trees.StopTimeoutError):  # as in vfork(2) of a child that is stopped
                     again = trees.stop(tree, limits.stop, on_orphan=on_orphan)
@@ -87,9 +89,9 @@ def stop(
             if not blocked:
                 return tree
         except BaseException:
-            trees.go(tree.members, tree.stopped_before)
+            trees.resume(tree.members, tree.stopped_before)
             raise
-        trees.go(tree.members, tree.stopped_before)  # a server may be waiting for one of the others
+        trees.resume(tree.members, tree.stopped_before)  # a server may be waiting for one of the others
         if time.monotonic() > deadline:
             names = [f"{diag.name_text(b.listener.name)} of pid {b.holders[0].pid}" for b in blocked]
             raise NotAcceptedError(evidence=names)
@@ -97,7 +99,7 @@ def stop(
         turn += 1
 
 
-def _with_watched_children(tree: Tree, servers: Collection[Member]) -> list[Member]:
+def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list[TreeProcess]:
     """Parents first. One that would notice that its children are stopped must not run without them."""
     found, watched = [], set[int]()
     for member in tree.living:
@@ -111,28 +113,28 @@ def _with_watched_children(tree: Tree, servers: Collection[Member]) -> list[Memb
 
 def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:
     with network_of(tree.root.pid):
-        return diag.listed(1 << diag.LISTEN)
+        return diag.list_sockets(1 << diag.LISTEN)
 
 
-def _blocked(tree: Tree) -> list[_Blocked]:
+def _blocked(tree: Tree) -> list[_BlockedListener]:
     """The tree must be stopped. A client that has closed its end counts: it may have been the job's."""
     if not (busy := [one for one in _listeners(tree).values() if one.waiting]):
         return []
-    holders: dict[int, list[Member]] = {}
+    holders: dict[int, list[TreeProcess]] = {}
     for member in tree.living:
         for d in procfs.descriptors(member.pid):
             if d.target.startswith("socket:["):
                 holders.setdefault(int(d.target[8:-1]), []).append(member)
     with network_of(tree.root.pid):
-        lost = {0, *(one.inode for one in diag.listed(only=holders).values() if one.unsent)}
+        lost = {0, *(one.inode for one in diag.list_sockets(only=holders).values() if one.unsent)}
     return [
-        _Blocked(one, clients, holders[one.inode])
+        _BlockedListener(one, clients, holders[one.inode])
         for one in busy
         if one.inode in holders and (clients := frozenset(lost.intersection(one.waiting)))
     ]
 
 
-def _wait_for_accept(tree: Tree, blocked: Sequence[_Blocked]) -> None:
+def _wait_for_accept(tree: Tree, blocked: Sequence[_BlockedListener]) -> None:
     deadline = time.monotonic() + _TURN.total_seconds()
     while time.monotonic() < deadline:
         time.sleep(_POLL.total_seconds())

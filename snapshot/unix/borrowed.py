@@ -13,7 +13,7 @@ def borrow(pid: int, fd: int) -> socket.socket:
 
     :raises OSError: it is closed, or no socket.
     """
-    copy = procfs.copy_of(pid, fd)
+    copy = procfs.copy_descriptor(pid, fd)
     try:
         # With this flag Python leaves O_NONBLOCK alone, which the job shares, whatever its default timeout.
         return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)

@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
 from cw_snapshot.snapshot.unix import diag
 from cw_snapshot.snapshot.unix.borrowed import borrow
 from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
@@ -94,7 +94,7 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
         raise OSError(0, "its name is relative to a folder that we don't know")
     roots.act_as(creds.fsuid, creds.fsgid, creds.groups)
     _limit_capabilities(creds.cap_eff)
-    with hold(resolve(path, root), root) as collector:
+    with open_path(resolve(path, root), root) as collector:
         end.connect(str(collector.path))
 
 

@@ -70,7 +70,7 @@ def parse(answers: Iterable[bytes], only: Container[int] | None = None) -> dict[
     return found
 
 
-def listed(states: int = ANY_STATE, only: Container[int] | None = None) -> dict[int, UnixSocket]:
+def list_sockets(states: int = ANY_STATE, only: Container[int] | None = None) -> dict[int, UnixSocket]:
     """The unix sockets of this thread's network namespace, as in :func:`parse`. Empty without
     CONFIG_UNIX_DIAG, which criu needs too.
 
@@ -78,7 +78,7 @@ def listed(states: int = ANY_STATE, only: Container[int] | None = None) -> dict[
     """
     request = _REQUEST.pack(socket.AF_UNIX, 0, 0, states, 0, _SHOW, 0xFFFFFFFF, 0xFFFFFFFF)
     with suppress(FileNotFoundError), netlink.sock_diag() as link:
-        return parse(netlink.ask(link, netlink.BY_FAMILY, netlink.REQUEST_ALL, request), only)
+        return parse(netlink.request(link, netlink.BY_FAMILY, netlink.REQUEST_ALL, request), only)
     return {}
 
 

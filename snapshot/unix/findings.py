@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.unix import diag
 from cw_snapshot.snapshot.unix.borrowed import borrow
@@ -28,14 +28,14 @@ _RECONNECTING = re.compile(
 )
 """Name and log services whose client libraries connect for each request, or again when they find the
 connection closed."""
-_CANNOT = "a unix connection to a process outside the job can't be dumped"
+_NOT_DUMPABLE = "a unix connection to a process outside the job can't be dumped"
 _BOTH_WAYS = 3
 _CREDENTIALS = struct.Struct("=iII")
 _IN_FLIGHT = re.compile(r"^scm_fds:\s*[1-9]", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class ExternalConnection:
     """A socket of the job that is connected to another process."""
 
     end: UnixSocket
@@ -48,7 +48,7 @@ class Outside:
     descriptors_in_flight: bool = False
 
 
-def judge(one: Outside) -> Finding | None:
+def finding_for(one: ExternalConnection) -> Finding | None:
     """What the user must know about such a connection."""
     end, name = one.end, diag.name_text(one.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
@@ -56,7 +56,7 @@ def judge(one: Outside) -> Finding | None:
     evidence = f"{one.holder} -> {peer or 'its other end'}, socket:[{end.inode}]"
 
     def refuse(why: str, fix: str) -> Finding:
-        return Finding(REFUSED, Severity.REFUSAL, f"{_CANNOT}: {why}", evidence, fix)
+        return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix)
 
     if end.type == socket.SOCK_DGRAM and name:
         return None
@@ -79,20 +79,20 @@ def judge(one: Outside) -> Finding | None:
     return Finding(CLOSED, Severity.WARNING, what, evidence, fix)
 
 
-def findings(viewer: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """:param viewer: a process of the job's network namespace."""
-    holders: dict[int, list[tuple[ProcessFacts, int]]] = {}
+    holders: dict[int, list[tuple[ProcessInfo, int]]] = {}
     for process in facts:
         for d in process.descriptors:
             if d.target.startswith("socket:["):
                 holders.setdefault(int(d.target[8:-1]), []).append((process, d.fd))
     try:
         with network_of(viewer):
-            ours = diag.listed(only=holders)
+            ours = diag.list_sockets(only=holders)
     except PermissionError:  # criu has no more rights than we
         return
     for inode in holders.keys() - ours.keys():
-        yield from _about_unlisted(inode, *holders[inode][0])
+        yield from _check_unlisted(inode, *holders[inode][0])
     waiting = {client for one in ours.values() for client in one.waiting}
     for end in ours.values():
         stream = end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED
@@ -100,11 +100,11 @@ def findings(viewer: int, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
         if (end.peer not in holders) if end.peer else unaccepted_outside:
             process, fd = min(holders[end.inode], key=lambda holder: holder[1])
             with suppress(OSError):  # closed meanwhile
-                if finding := judge(_inspect(end, process, fd)):
+                if finding := finding_for(_inspect(end, process, fd)):
                     yield finding
 
 
-def _about_unlisted(inode: int, process: ProcessFacts, fd: int) -> Iterator[Finding]:
+def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Finding]:
     """An accepted socket belongs to its client's network namespace (net/unix/af_unix.c,
     unix_stream_connect), and criu looks only in the job's."""
     with suppress(OSError):  # closed meanwhile
@@ -113,13 +113,13 @@ def _about_unlisted(inode: int, process: ProcessFacts, fd: int) -> Iterator[Find
             yield Finding(
                 REFUSED,
                 Severity.REFUSAL,
-                f"{_CANNOT}: it was made in another network namespace",
+                f"{_NOT_DUMPABLE}: it was made in another network namespace",
                 f"{process.who} fd {fd} -> socket:[{inode}]",
                 "close it before the take",
             )
 
 
-def _inspect(end: UnixSocket, process: ProcessFacts, fd: int) -> Outside:
+def _inspect(end: UnixSocket, process: ProcessInfo, fd: int) -> ExternalConnection:
     pid = process.member.pid
     with borrow(pid, fd) as held:
         name = os.fsencode(held.getpeername())
@@ -128,4 +128,4 @@ def _inspect(end: UnixSocket, process: ProcessFacts, fd: int) -> Outside:
     with suppress(procfs.ProcessGoneError):
         program = f"{procfs.read_stat(peer[0]).comm}, pid {peer[0]}" if peer[0] else ""
     in_flight = _IN_FLIGHT.search(procfs.fdinfo(pid, fd)) is not None
-    return Outside(end, f"{process.who} fd {fd}", fd <= 2, name, program, in_flight)
+    return ExternalConnection(end, f"{process.who} fd {fd}", fd <= 2, name, program, in_flight)

@@ -22,22 +22,22 @@ from cw_snapshot.snapshot.unix.findings import CLOSED
 EXTERNAL = 1
 """USK_EXTERN (criu/sk-unix.c): the entry only names a datagram socket outside the job."""
 
-_NOTES = "unix-peers"
+_PEERS_FILE = "unix-peers"
 _PEER_NAME = 0x7000
 _INODE_AND_FAMILY = struct.Struct("=I2x")
 
 
 def prepare(folder: Path) -> None:
     """Before the dump: ask our library in criu for its part."""
-    (folder / _NOTES).touch()
+    (folder / _PEERS_FILE).touch()
 
 
-def mend(folder: Path) -> list[Finding]:
+def patch_images(folder: Path) -> list[Finding]:
     """Give each socket its other end. Returns warnings about those that the job can't open again.
 
     :raises NotAcceptedError: somebody resumed the job before the dump, and it sent what criu can't read.
     """
-    notes = folder / _NOTES
+    notes = folder / _PEERS_FILE
     if not notes.exists():
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -66,7 +66,7 @@ def mend(folder: Path) -> list[Finding]:
                 what = "one of a socket pair is outside the job: after a restore the job finds it closed"
                 found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{inode}]"))
             if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
-                _forget_name(usk)
+                _clear_name(usk)
     others = [entry for entry in entries if not entry.HasField("usk")]
     images.store(folder / "files.img", others + _peers_first(ours))
     return found
@@ -78,7 +78,7 @@ def _peer_names(data: bytes) -> dict[int, bytes]:
     return {_INODE_AND_FAMILY.unpack_from(body)[0]: body[size:] for body in bodies}
 
 
-def _forget_name(usk: Any) -> None:
+def _clear_name(usk: Any) -> None:
     """An accepted socket has its listener's name, which may be a daemon's. criu would unlink it
     (criu/sk-unix.c, unlink_sk), and never binds it."""
     usk.name = b""
@@ -91,7 +91,7 @@ def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
     entry = type(like)()
     entry.CopyFrom(like)
     usk = entry.usk
-    _forget_name(usk)
+    _clear_name(usk)
     entry.id = usk.id = file_id
     usk.ino, usk.name, usk.state, usk.uflags, usk.peer = inode, name, diag.LISTEN, EXTERNAL, 0
     return entry

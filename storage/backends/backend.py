@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.pages import Bytes
 
-ASKERS = 8
+REQUEST_THREADS = 8
 """Threads that fetch small objects. They mostly wait."""
 
 _PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
@@ -119,7 +119,7 @@ class Backend(ABC):
     def delete(self, name: str) -> None:
         """Remove the object. No error if it is not there."""
 
-    def abandoned_when(self, stopped: Callable[[], bool]) -> Backend:
+    def with_cancellation(self, stopped: Callable[[], bool]) -> Backend:
         """A view of this store for an operation that may abort. Once `stopped()`, verbs raise their error
         instead of waiting to retry. Several threads call `stopped`."""
         return self

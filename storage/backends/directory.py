@@ -23,7 +23,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
-from cw_snapshot.storage.backends.safe_open import held, open_in
+from cw_snapshot.storage.backends.safe_open import descriptor_path, open_in
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
     ObjectTooShortError,
@@ -72,7 +72,7 @@ class DirectoryBackend(Backend):
         self._stale_after = stale_after
         self._sweep_once = threading.Lock()
         if create:
-            with self._reported(""):
+            with self._translating_errors(""):
                 root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     @property
@@ -80,11 +80,11 @@ class DirectoryBackend(Backend):
         return str(self._root)
 
     def put(self, name: str, data: Bytes) -> None:
-        with self._reported(name), self._written(name, data) as (temporary, target):
+        with self._translating_errors(name), self._staged_file(name, data) as (temporary, target):
             temporary.replace(target)
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        with self._reported(name), self._written(name, data) as (temporary, target):
+        with self._translating_errors(name), self._staged_file(name, data) as (temporary, target):
             try:
                 os.link(temporary, target)
             except FileExistsError:
@@ -100,7 +100,7 @@ class DirectoryBackend(Backend):
         return True
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
-        with self._reported(name), self._opened(name) as descriptor:
+        with self._translating_errors(name), self._opened(name) as descriptor:
             size = os.fstat(descriptor).st_size
             end = size if length is None else offset + length
             if not 0 <= offset <= end <= size:
@@ -115,15 +115,15 @@ class DirectoryBackend(Backend):
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         check_prefix(prefix)
-        with self._reported(prefix):
+        with self._translating_errors(prefix):
             self._check_root()
             yield from self._walk(prefix)
 
     def head(self, name: str) -> int | None:
         check_name(name)
-        with self._reported(name):
+        with self._translating_errors(name):
             try:
-                with self._place(name) as path:
+                with self._safe_path(name) as path:
                     status = path.stat()
             except OSError as error:
                 if error.errno in _ABSENT:
@@ -133,9 +133,9 @@ class DirectoryBackend(Backend):
 
     def delete(self, name: str) -> None:
         check_name(name)
-        with self._reported(name):
+        with self._translating_errors(name):
             try:
-                with self._place(name) as path:
+                with self._safe_path(name) as path:
                     path.unlink()
                     _fsync_directory(path.parent)
             except OSError as error:
@@ -144,12 +144,12 @@ class DirectoryBackend(Backend):
 
     def clock(self) -> float | None:
         """Have the file system record the current time. A file server uses its own clock."""
-        with self._reported(""):
+        with self._translating_errors(""):
             os.utime(self._root)
             return self._root.stat().st_mtime
 
     def check_writable(self) -> None:
-        with self._reported(""), self._temporary() as (temporary, descriptor):
+        with self._translating_errors(""), self._temporary_file() as (temporary, descriptor):
             try:
                 _write(descriptor, bytes(4096))
             finally:
@@ -159,10 +159,10 @@ class DirectoryBackend(Backend):
                 renamed.unlink()
 
     @contextmanager
-    def _temporary(self) -> Iterator[tuple[Path, int]]:
+    def _temporary_file(self) -> Iterator[tuple[Path, int]]:
         """A new file and its descriptor, which the caller closes; its name is removed in the end."""
         self._check_root()
-        with self._place(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
+        with self._safe_path(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
             try:
                 yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             finally:
@@ -170,15 +170,15 @@ class DirectoryBackend(Backend):
                     path.unlink()
 
     @contextmanager
-    def _written(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
+    def _staged_file(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
         """A durable temporary file with `data`, and the path it is for; then clean and make durable."""
         check_name(name)
         self._check_root()
-        with self._place(name, make=True) as target:
-            with self._temporary() as (temporary, descriptor):
+        with self._safe_path(name, make=True) as target:
+            with self._temporary_file() as (temporary, descriptor):
                 try:
                     if self._sweep_once.acquire(blocking=False):  # never released: once is enough
-                        self._sweep(temporary.parent, os.fstat(descriptor).st_mtime)
+                        self._remove_stale(temporary.parent, os.fstat(descriptor).st_mtime)
                     _write(descriptor, data)
                     os.fsync(descriptor)
                 finally:
@@ -202,7 +202,7 @@ class DirectoryBackend(Backend):
     def _opened(self, name: str) -> Iterator[int]:
         check_name(name)
         try:
-            with self._place(name) as path:
+            with self._safe_path(name) as path:
                 descriptor = open_in(path.parent, path.name, os.O_RDONLY | os.O_NONBLOCK)
         except OSError as error:
             if error.errno in _ABSENT:
@@ -217,7 +217,7 @@ class DirectoryBackend(Backend):
 
     def _walk(self, prefix: str) -> Iterator[StoredObject]:
         try:
-            with self._place(prefix):  # refuses links; what acts on an entry checks again
+            with self._safe_path(prefix):  # refuses links; what acts on an entry checks again
                 entries = list(os.scandir(self._root / prefix))
         except OSError as error:
             if error.errno in _ABSENT:
@@ -241,7 +241,7 @@ class DirectoryBackend(Backend):
             raise StoreUnreachableError(store=self.location, what="the directory is not there")
 
     @contextmanager
-    def _place(self, name: str, *, make: bool = False) -> Iterator[Path]:
+    def _safe_path(self, name: str, *, make: bool = False) -> Iterator[Path]:
         """A path for `name` whose directories can't be swapped.
 
         :param make: durably create missing directories below the root.
@@ -251,16 +251,16 @@ class DirectoryBackend(Backend):
             descriptor = os.open(self._root, _FOLDER)
             opened.callback(os.close, descriptor)
             for folder in folders:
-                parent = held(descriptor)
+                parent = descriptor_path(descriptor)
                 if make and not os.path.lexists(parent / folder):
                     with suppress(FileExistsError):  # another thread or process was faster
                         (parent / folder).mkdir(mode=0o700)
                     _fsync_directory(parent)
                 descriptor = open_in(parent, folder, _FOLDER)
                 opened.callback(os.close, descriptor)
-            yield held(descriptor) / last
+            yield descriptor_path(descriptor) / last
 
-    def _sweep(self, folder: Path, now: float) -> None:
+    def _remove_stale(self, folder: Path, now: float) -> None:
         """Remove stale temporary files. `now` is the store's own clock, not this machine's."""
         limit = now - self._stale_after.total_seconds()
         with suppress(OSError):  # cleanup must not fail a write
@@ -269,7 +269,7 @@ class DirectoryBackend(Backend):
                     Path(entry.path).unlink(missing_ok=True)
 
     @contextmanager
-    def _reported(self, name: str) -> Iterator[None]:
+    def _translating_errors(self, name: str) -> Iterator[None]:
         """Turn an OSError into the error the user reads."""
         try:
             yield

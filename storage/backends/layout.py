@@ -78,7 +78,7 @@ def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[Integri
     return bytes(backend.get_range(name, 0, size))
 
 
-def read_addressed(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
+def read_verified(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
     """Like `read_whole`, and `damaged` is raised unless the content has the hash in its name."""
     data = read_whole(backend, name, limit=limit, damaged=damaged)
     if content_digest(data) != digest_of(name):

@@ -26,7 +26,7 @@ import tenacity
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix, is_name
 from cw_snapshot.storage.backends.layout import PROBES
 from cw_snapshot.storage.backends.s3_address import S3Address
-from cw_snapshot.storage.backends.s3_clients import Clients
+from cw_snapshot.storage.backends.s3_clients import S3Clients
 from cw_snapshot.storage.backends.s3_errors import (
     ABSENT,
     BEYOND_END,
@@ -35,9 +35,9 @@ from cw_snapshot.storage.backends.s3_errors import (
     NO_CHECKSUMS,
     UNSUPPORTED,
     code_of,
-    explain,
+    translate_error,
 )
-from cw_snapshot.storage.backends.s3_upload import Body, checksum_arguments
+from cw_snapshot.storage.backends.s3_upload import UploadBody, checksum_arguments
 from cw_snapshot.storage.errors import (
     ObjectMissingError,
     ObjectTooShortError,
@@ -51,11 +51,11 @@ from cw_snapshot.storage.pages import Bytes
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
-_FIRST = timedelta(seconds=10)
+_FIRST_CONTACT_TIMEOUT = timedelta(seconds=10)
 """How long a store that never answered is tried."""
 _SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
 """Seconds between two tries: a store that comes back is noticed after the longest one."""
-_SLICE = timedelta(seconds=0.1)
+_CANCEL_POLL = timedelta(seconds=0.1)
 """How often a wait checks whether the operation has ended."""
 _AUTO_CHECKSUMS = ("crc32", "off", "md5")
 """What `checksum=auto` tries. Older servers know only MD5, which is slow, and demand it with object lock."""
@@ -64,7 +64,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Found:
+class _ServerState:
     """What we have learned about the store, shared by all its views."""
 
     uploader: S3Client
@@ -89,9 +89,9 @@ class S3Backend(Backend):
         """
         self.address = address
         self._stopped: Callable[[], bool] = lambda: False
-        with self._explained("connect"):
-            self._clients = Clients(address)
-        self._found = _Found(self._clients.general, "off")  # until the first write has probed the store
+        with self._translating_errors("connect"):
+            self._clients = S3Clients(address)
+        self._found = _ServerState(self._clients.general, "off")  # until the first write has probed the store
 
     @property
     def location(self) -> str:
@@ -102,7 +102,7 @@ class S3Backend(Backend):
         """The boto3 client, for anything the verbs don't offer."""
         return self._clients.general
 
-    def abandoned_when(self, stopped: Callable[[], bool]) -> S3Backend:
+    def with_cancellation(self, stopped: Callable[[], bool]) -> S3Backend:
         view = copy(self)
         view._stopped = stopped
         return view
@@ -111,12 +111,12 @@ class S3Backend(Backend):
 
     def put(self, name: str, data: Bytes) -> None:
         self._key(name)
-        self._prove()
-        self._persist(lambda: self._put(name, data))
+        self._negotiate_checksum()
+        self._retry(lambda: self._put(name, data))
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
         self._key(name)
-        self._prove()
+        self._negotiate_checksum()
         tries = 0
 
         def create() -> bool:
@@ -134,13 +134,13 @@ class S3Backend(Backend):
                     raise
             return True
 
-        return self._persist(create)
+        return self._retry(create)
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
         self._key(name)
         found: Bytes | None = None
         if length != 0:
-            found = self._persist(lambda: self._get(name, offset, length))
+            found = self._retry(lambda: self._get(name, offset, length))
         if found is None:  # there is nothing at `offset`, or nothing was asked for
             size = self.head(name)
             if size is None:
@@ -155,7 +155,7 @@ class S3Backend(Backend):
         begin = self.address.prefix + prefix
         more: dict[str, str] = {}
         while True:
-            page = self._persist(lambda: self._page(begin, more))  # noqa: B023  # called at once
+            page = self._retry(lambda: self._list_page(begin, more))  # noqa: B023  # called at once
             for found in page.get("Contents", ()):
                 name = found["Key"].removeprefix(self.address.prefix)
                 if is_name(name):  # some servers list folders, as names that end with /
@@ -167,19 +167,19 @@ class S3Backend(Backend):
     def head(self, name: str) -> int | None:
         key = self._key(name)
         try:
-            return self._persist(
-                lambda: self._size(self._ask("head", name, self.client.head_object, Key=key), name)
+            return self._retry(
+                lambda: self._size(self._request("head", name, self.client.head_object, Key=key), name)
             )
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
             if not isinstance(error, StoreUnreachableError):  # only a GET returns the reason
-                self._persist(lambda: self._get(name, 0, 1))
+                self._retry(lambda: self._get(name, 0, 1))
             raise
 
     def delete(self, name: str) -> None:
         key = self._key(name)
-        answer = self._persist(lambda: self._ask("delete", name, self.client.delete_object, Key=key))
+        answer = self._retry(lambda: self._request("delete", name, self.client.delete_object, Key=key))
         self._found.versioned = self._found.versioned or bool(answer.get("DeleteMarker"))
 
     def keeps_deleted(self) -> bool:
@@ -187,18 +187,18 @@ class S3Backend(Backend):
         if self._found.versioned is not None:
             return self._found.versioned
         try:
-            return "Status" in self._ask("get", "versioning", self.client.get_bucket_versioning)
+            return "Status" in self._request("get", "versioning", self.client.get_bucket_versioning)
         except StoreError:
             return False
 
     def check_writable(self) -> None:
         """Store a small object, read it and delete it."""
-        if not self._prove():
+        if not self._negotiate_checksum():
             self._probe()
 
     # --- what they have in common -----------------------------------------------------------
 
-    def _prove(self) -> bool:
+    def _negotiate_checksum(self) -> bool:
         """Before the first object is stored, find a checksum that the store accepts. Returns whether this
         call did.
 
@@ -211,7 +211,7 @@ class S3Backend(Backend):
             wanted = self.address.checksum
             refusals: list[StoreError] = []
             for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
-                with self._explained("connect"):
+                with self._translating_errors("connect"):
                     self._found.uploader, self._found.checksum = self._clients.uploader(checksum), checksum
                 try:
                     self._probe()
@@ -228,8 +228,8 @@ class S3Backend(Backend):
 
     def _probe(self) -> None:
         name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
-        self._persist(lambda: self._put(name, data))
-        kept = self._persist(lambda: self._get(name, 0, None))
+        self._retry(lambda: self._put(name, data))
+        kept = self._retry(lambda: self._get(name, 0, None))
         with suppress(StoreNotPermittedError):  # append-only keys
             self.delete(name)
         if kept != data:
@@ -238,7 +238,9 @@ class S3Backend(Backend):
 
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:
         more = checksum_arguments(self._found.checksum, data) | conditions
-        self._ask("put", name, self._found.uploader.put_object, Key=self._key(name), Body=Body(data), **more)
+        self._request(
+            "put", name, self._found.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
+        )
 
     def _get(self, name: str, offset: int, length: int | None) -> bytes | None:
         """None when there is nothing at `offset`, or no object."""
@@ -246,49 +248,51 @@ class S3Backend(Backend):
         if offset or length is not None:
             part["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
         try:
-            answer = self._ask("get", name, self.client.get_object, Key=self._key(name), **part)
+            answer = self._request("get", name, self.client.get_object, Key=self._key(name), **part)
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT | BEYOND_END:
                 return None
             raise
-        with self._explained(f"get {name}"):
+        with self._translating_errors(f"get {name}"):
             found = bytes(answer["Body"].read())
         if len(found) != self._size(answer, name):
-            raise self._broke_off(name)
+            raise self._truncated_response(name)
         if "ContentRange" not in answer:  # some servers don't know ranges
             found = found[offset:][:length]
         return found
 
-    def _page(self, begin: str, more: dict[str, str]) -> Any:
+    def _list_page(self, begin: str, more: dict[str, str]) -> Any:
         """One page of a listing. A truncated page must not pass as empty: unlisted data may get deleted."""
-        page = self._ask("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
+        page = self._request("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
         if "IsTruncated" not in page:
-            raise self._broke_off(begin)
+            raise self._truncated_response(begin)
         return page
 
     def _size(self, answer: Any, name: str) -> int:
         """The size in a response. A response without one was truncated, unnoticed by the client."""
         if "ContentLength" not in answer:
-            raise self._broke_off(name)
+            raise self._truncated_response(name)
         return int(answer["ContentLength"])
 
-    def _broke_off(self, name: str) -> StoreUnreachableError:
+    def _truncated_response(self, name: str) -> StoreUnreachableError:
         return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
 
-    def _ask(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
+    def _request(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
         """One request."""
-        with self._explained(f"{verb} {name}"):
+        with self._translating_errors(f"{verb} {name}"):
             answer = call(Bucket=self.address.bucket, **what)
         self._found.answers = True
         return answer
 
     @contextmanager
-    def _explained(self, asked: str) -> Iterator[None]:
+    def _translating_errors(self, asked: str) -> Iterator[None]:
         """Translate the client's errors into ours, keeping the original as the cause."""
         try:
             yield
         except CLIENT_ERRORS as error:
-            raise explain(error, store=self.location, bucket=self.address.bucket, asked=asked) from error
+            raise translate_error(
+                error, store=self.location, bucket=self.address.bucket, asked=asked
+            ) from error
         except RuntimeError as error:
             if "still expired" not in str(error):  # botocore has no class for keys that it can't renew
                 raise
@@ -296,7 +300,7 @@ class S3Backend(Backend):
                 store=self.location, what="they have expired", evidence=[str(error)]
             ) from error
 
-    def _persist(self, once: Callable[[], T]) -> T:
+    def _retry(self, once: Callable[[], T]) -> T:
         """Retry until the store answers or `patience` runs out."""
         begun, tries = time.monotonic(), 0
 
@@ -306,7 +310,11 @@ class S3Backend(Backend):
             return once()
 
         def enough(_: object) -> bool:
-            limit = self.address.patience if self._found.answers else min(_FIRST, self.address.patience)
+            limit = (
+                self.address.patience
+                if self._found.answers
+                else min(_FIRST_CONTACT_TIMEOUT, self.address.patience)
+            )
             return self._stopped() or time.monotonic() - begun >= limit.total_seconds()
 
         again = tenacity.Retrying(
@@ -325,7 +333,7 @@ class S3Backend(Backend):
     def _sleep(self, seconds: float) -> None:
         end = time.monotonic() + seconds
         while not self._stopped() and (left := end - time.monotonic()) > 0:
-            time.sleep(min(left, _SLICE.total_seconds()))
+            time.sleep(min(left, _CANCEL_POLL.total_seconds()))
 
     def _key(self, name: str) -> str:
         check_name(name)

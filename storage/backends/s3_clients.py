@@ -15,34 +15,34 @@ from cw_snapshot.storage.backends.s3_address import S3Address
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
-CONNECT = timedelta(seconds=5)
-SILENCE = timedelta(seconds=60)
+CONNECT_TIMEOUT = timedelta(seconds=5)
+IDLE_TIMEOUT = timedelta(seconds=60)
 """How long a server may send or accept nothing before we retry. A whole request has no limit."""
 _CONNECTIONS = 32
 _REGION = "us-east-1"
 _AWS = (".amazonaws.com", ".amazonaws.com.cn")
 
 
-class Clients:
+class S3Clients:
     """Makes clients that share one endpoint and one set of keys, and never retry. Not thread-safe."""
 
     def __init__(self, address: S3Address) -> None:
         self._address = address
         self._session = boto3.session.Session()
         self._path_style = address.path_style is not False
-        self.general = self._client(CONNECT)
+        self.general = self._client(CONNECT_TIMEOUT)
         """For everything but uploads."""
         self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
         if address.path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
             self._path_style = False
-            self.general = self._client(CONNECT)
+            self.general = self._client(CONNECT_TIMEOUT)
 
     def uploader(self, checksum: str) -> S3Client:
         """A client for uploads that carry this checksum."""
         # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
         signed = self._endpoint.scheme != "https" or checksum == "off"
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
-        return self._client(SILENCE, payload_signing_enabled=signed)
+        return self._client(IDLE_TIMEOUT, payload_signing_enabled=signed)
 
     def _client(self, connect: timedelta, **options: bool) -> S3Client:
         address = self._address
@@ -54,7 +54,7 @@ class Clients:
             verify=str(address.ca) if address.ca else None,
             config=Config(
                 connect_timeout=connect.total_seconds(),
-                read_timeout=SILENCE.total_seconds(),
+                read_timeout=IDLE_TIMEOUT.total_seconds(),
                 retries={"total_max_attempts": 1},
                 max_pool_connections=_CONNECTIONS,
                 s3=s3,

@@ -47,8 +47,8 @@ _FULL = frozenset(
         "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded",
     }
 )  # fmt: skip
-_ELSEWHERE = frozenset({"PermanentRedirect", "IllegalLocationConstraintException", "301", "302", "308"})
-_AGAIN = frozenset(
+_REDIRECTS = frozenset({"PermanentRedirect", "IllegalLocationConstraintException", "301", "302", "308"})
+_RETRYABLE = frozenset(
     {
         "SlowDown", "RequestTimeout", "RequestTimeoutException", "ThrottlingException", "Throttling",
         "TooManyRequests", "RequestLimitExceeded", "BandwidthLimitExceeded", "PriorRequestNotComplete",
@@ -95,7 +95,7 @@ def code_of(error: BaseException | None) -> str:
     return str(error.response.get("Error", {}).get("Code", "")) if isinstance(error, boto.ClientError) else ""
 
 
-def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreError:
+def translate_error(error: Exception, *, store: str, bucket: str, asked: str) -> StoreError:
     """The error for the user.
 
     :param asked: the verb and the object.
@@ -123,8 +123,8 @@ def explain(error: Exception, *, store: str, bucket: str, asked: str) -> StoreEr
         StoreKeysError: _KEYS,
         StoreFullError: _FULL,
         StoreDeniedError: _DENIED,
-        BucketElsewhereError: _ELSEWHERE,
-        StoreUnreachableError: _AGAIN,
+        BucketElsewhereError: _REDIRECTS,
+        StoreUnreachableError: _RETRYABLE,
     }
     for sign in (code, str(status)):  # servers invent codes; then the status decides
         for kind, signs in kinds.items():

@@ -28,7 +28,7 @@ class ChecksumUnavailableError(CwError):
     exit_code = ExitCode.USAGE
 
 
-class Body(io.RawIOBase):
+class UploadBody(io.RawIOBase):
     """A read-only file over a buffer. `read` returns views, not copies."""
 
     def __init__(self, data: Bytes) -> None:

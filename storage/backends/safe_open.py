@@ -27,7 +27,7 @@ class StoreLinkError(StoreError):
 def open_in(folder: Path, name: str, flags: int) -> int:
     """Open one name in a folder. A link is followed only if nobody else can have made it.
 
-    :param folder: from :func:`held`.
+    :param folder: from :func:`descriptor_path`.
     :raises StoreLinkError, OSError: it can't be opened.
     """
     path = folder / name
@@ -43,6 +43,6 @@ def open_in(folder: Path, name: str, flags: int) -> int:
     return os.open(path, flags | os.O_CLOEXEC)
 
 
-def held(descriptor: int) -> Path:
+def descriptor_path(descriptor: int) -> Path:
     """A path to what a descriptor holds, whatever happens to its names (proc_pid_fd(5))."""
     return Path(f"/proc/self/fd/{descriptor}")

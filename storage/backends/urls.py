@@ -11,7 +11,7 @@ from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import UnsupportedUrlError
 from cw_snapshot.storage.given_path import given_path
 
-_OURS = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
+_ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
 """Possible leftovers of a new file system or an interrupted init."""
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 
@@ -20,7 +20,7 @@ def _has_other_files(folder: Path) -> bool:
     """Whether a folder is used for something other than a repository."""
     if not folder.is_dir() or (folder / layout.CONFIG).exists():
         return False
-    return any(not name.name.startswith(_OURS) for name in folder.iterdir())
+    return any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
 
 
 def open_backend(url: str | Path, *, create: bool = False) -> Backend:

@@ -24,7 +24,7 @@ def mark_bad(repository: Repository, ref: SnapshotRef) -> None:
     repository.backend.put(layout.mark_name(ref.job, ref.snapshot), b"")
 
 
-def unmark(repository: Repository, ref: SnapshotRef) -> None:
+def unmark_bad(repository: Repository, ref: SnapshotRef) -> None:
     """Remove a snapshot's mark."""
     repository.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
@@ -41,7 +41,7 @@ def bad_snapshots(repository: Repository, job: str | None = None) -> set[Snapsho
     }
 
 
-def distrust_packs(repository: Repository, problems: Iterable[CwError]) -> None:
+def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> None:
     """Stop takes from relying on the packs that `problems` report as damaged.
 
     A prune copies their intact chunks. It deletes the packs once no snapshot needs the rest, because the
@@ -53,7 +53,7 @@ def distrust_packs(repository: Repository, problems: Iterable[CwError]) -> None:
         if isinstance(problem, ChunkDamagedError | PackDamagedError)
         and (digest := layout.digest_of(problem.fields["name"])) is not None
     }
-    known = trash.condemned_among(trash.read_trash(repository.backend, repository.sealer), damaged)
-    trash.condemn(
+    known = trash.marked_among(trash.read_trash(repository.backend, repository.sealer), damaged)
+    trash.mark_for_deletion(
         repository.backend, repository.sealer, trash.SHORTEST_GRACE, sorted(damaged - set(known)), ()
     )

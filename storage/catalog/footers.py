@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 
-from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
 from cw_snapshot.storage.backends.layout import pack_name
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import read_footer
 
 
 def read_footers(
-    backend: Backend, sealer: Sealer, sizes: Mapping[str, int]
+    backend: Backend, sealer: RepositoryCipher, sizes: Mapping[str, int]
 ) -> tuple[list[IndexedPack], list[IntegrityError]]:
     """The index data of these packs by digest, and the errors of unreadable ones.
 
@@ -28,7 +28,7 @@ def read_footers(
             return error
         return IndexedPack(digest, sizes[digest], footer.entries, footer.salt)
 
-    with ThreadPoolExecutor(ASKERS) as pool:
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         results = list(pool.map(read, sorted(sizes)))
     packs = [found for found in results if isinstance(found, IndexedPack)]
     return packs, [found for found in results if isinstance(found, IntegrityError)]

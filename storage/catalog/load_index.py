@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from cw_snapshot.storage.backends.backend import ASKERS
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.catalog.footers import read_footers
-from cw_snapshot.storage.catalog.trash import TrashEntry, boot_clock, condemned_among, read_trash
+from cw_snapshot.storage.catalog.trash import TrashEntry, boot_clock, marked_among, read_trash
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, UnsupportedFormatError
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 
@@ -37,7 +37,7 @@ def load_index(
         trash = read_trash(repository.backend, repository.sealer)
     # Listed after the indexes were read: a pack is durable before an index names it.
     sizes = repository.list_packs()
-    condemned = condemned_among(trash, packs.keys())
+    condemned = marked_among(trash, packs.keys())
     if damage:
         unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
         found, _ = read_footers(repository.backend, repository.sealer, unindexed)
@@ -60,7 +60,7 @@ def _read_indexes(repository: Repository, on_damage: OnDamage) -> dict[str, Inde
 
     packs: dict[str, IndexedPack] = {}
     done: set[str] = set()
-    pool = ThreadPoolExecutor(ASKERS)
+    pool = ThreadPoolExecutor(REQUEST_THREADS)
     try:
         for turn in range(_TRIES + 1):
             # At least twice: a listing that runs during a replacement may miss both the old and the new.

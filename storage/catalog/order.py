@@ -14,9 +14,9 @@ from itertools import accumulate, groupby, pairwise
 
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, snapshot_time
 
-_CLOCKS_DIFFER = timedelta(hours=1)
+_MAX_CLOCK_SKEW = timedelta(hours=1)
 """The largest clock skew between healthy machines."""
-_WORTH_A_WORD = timedelta(minutes=1)
+_REPORTED_SKEW = timedelta(minutes=1)
 _Key = tuple[int, bool, datetime, str]
 
 
@@ -28,13 +28,13 @@ def in_order(commits: Iterable[Commit], now: datetime) -> list[Commit]:
     """
     ordered: list[Commit] = []
     for _, own in groupby(sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job):
-        ordered += _one_job({commit.snapshot: commit for commit in own}, now)
+        ordered += _order_job({commit.snapshot: commit for commit in own}, now)
     return ordered
 
 
-def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
+def _order_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
     def key(commit: Commit) -> _Key:
-        return commit.incarnation, commit.created <= now + _CLOCKS_DIFFER, commit.created, commit.snapshot
+        return commit.incarnation, commit.created <= now + _MAX_CLOCK_SKEW, commit.created, commit.snapshot
 
     later: dict[str, list[str]] = {name: [] for name in commits}
     waits_for = dict.fromkeys(commits, 0)
@@ -57,7 +57,7 @@ def _one_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
                 heappush(ready, key(left[following]))
 
 
-def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
+def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
     """Infer the position of a snapshot with an unreadable commit from the job's other snapshots: it is newer
     than those that recorded their predecessors and do not list it."""
     # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
@@ -67,14 +67,14 @@ def stand_in(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
     return Commit(damaged.job, damaged.snapshot, incarnation, time, nodes=(), before=tuple(before))
 
 
-def rival(ordered: Sequence[Commit], now: datetime) -> Commit | None:
+def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
     """The snapshot of a job that may be newer than the last of `ordered`: its time is later, and the last
     take has not seen it. An older version creates these for a job restarted on another machine, with
     incarnation 0."""
     if not ordered:
         return None
     last = ordered[-1]
-    later = (c for c in ordered if last.created < c.created <= now + _CLOCKS_DIFFER)
+    later = (c for c in ordered if last.created < c.created <= now + _MAX_CLOCK_SKEW)
     return max(
         (commit for commit in later if commit.snapshot not in last.before),
         key=lambda commit: commit.created,
@@ -98,7 +98,7 @@ def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
     for before, commit in pairwise([None, *commits]):
         assert commit is not None
         name, at = f"{commit.job}/{commit.snapshot}", f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
-        if commit.created > now + _WORTH_A_WORD:
+        if commit.created > now + _REPORTED_SKEW:
             notes.append(f"{name}: its time is {at}, in the future: a clock is wrong, or was")
         elif before and before.job == commit.job and commit.created < before.created:
             notes.append(

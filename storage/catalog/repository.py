@@ -12,15 +12,15 @@ from typing import Any
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import ASKERS, Backend
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.load_index import OnDamage, load_index
-from cw_snapshot.storage.catalog.order import in_order, stand_in
+from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
 from cw_snapshot.storage.catalog.owners import LATEST, owner_of_commit, parse_latest
 from cw_snapshot.storage.catalog.trash import TrashEntry
-from cw_snapshot.storage.encryption.cipher import Sealer
-from cw_snapshot.storage.encryption.keyring import Keyring, Opened
-from cw_snapshot.storage.encryption.keys import Effort, Secret, WrappingSecret
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
+from cw_snapshot.storage.encryption.keyring import Keyring, UnlockedKey
+from cw_snapshot.storage.encryption.keys import Argon2Cost, Secret, WrappingSecret
 from cw_snapshot.storage.errors import (
     CommitDamagedError,
     ConfigDamagedError,
@@ -55,7 +55,7 @@ from cw_snapshot.storage.pages import Bytes
 
 _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
-MOST_BEFORE = 256
+MAX_PREDECESSORS = 256
 """Most predecessors that a commit lists."""
 
 
@@ -67,7 +67,7 @@ class Repository:
         self.config = config
         self.opened_by = opened_by
         """Id of the key that opened it, if it is encrypted and one did."""
-        self.sealer = Sealer(config.repository_id, config.master)
+        self.sealer = RepositoryCipher(config.repository_id, config.master)
         """Everything stored passes through it."""
         self.warn: OnDamage = lambda _: None
         """Called for non-fatal damage."""
@@ -82,7 +82,7 @@ class Repository:
         *,
         chunker: ChunkerParams | None = None,
         keys: Sequence[WrappingSecret] = (),
-        effort: Effort | None = None,
+        effort: Argon2Cost | None = None,
     ) -> Repository:
         """Create a repository in an empty store, with a new random id and key.
 
@@ -98,7 +98,7 @@ class Repository:
                     store=backend.location, what=f"it has no config, but {found.name}"
                 )
         backend.check_writable()
-        conditional = _honours_conditions(backend)
+        conditional = _supports_conditional_writes(backend)
         config = new_config(chunker, conditional_writes=conditional, encrypt=bool(keys))
         if config.master is not None:
             keyring = Keyring(backend, config.repository_id)
@@ -128,7 +128,7 @@ class Repository:
                 backend.get_range(layout.CONFIG)  # reports a missing bucket
             raise RepositoryNotFoundError(store=backend.location)
         data = layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
-        opened = Opened(b"", None)
+        opened = UnlockedKey(b"", None)
 
         def unlock(repository_id: str) -> bytes:
             nonlocal opened
@@ -181,8 +181,8 @@ class Repository:
     def predecessors(self, job: str) -> tuple[str, ...]:
         """`Commit.before` for the job's next snapshot."""
         before = self.list_snapshots(job)
-        if len(before) > MOST_BEFORE:
-            before = self.history(job)[-MOST_BEFORE:]
+        if len(before) > MAX_PREDECESSORS:
+            before = self.history(job)[-MAX_PREDECESSORS:]
         return tuple(ref.snapshot for ref in before)
 
     def add_commit(self, commit: Commit) -> bool:
@@ -228,7 +228,7 @@ class Repository:
         found = self._read_each(refs)
         known = [commit for commit in found if isinstance(commit, Commit)]
         damaged = [
-            stand_in(ref, known)
+            placeholder_commit(ref, known)
             for ref, what in zip(refs, found, strict=True)
             if isinstance(what, IntegrityError)
         ]
@@ -265,7 +265,7 @@ class Repository:
             except IntegrityError as error:
                 return error
 
-        with ThreadPoolExecutor(ASKERS) as pool:
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             return list(pool.map(read, refs))
 
     def find(self, token: str) -> SnapshotRef:
@@ -295,7 +295,7 @@ class Repository:
             raise SnapshotAmbiguousError(token=token, count=len(found), evidence=candidates)
         return found[0]
 
-    def refuse_name(self, name: str) -> None:
+    def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
         if name == "latest" or is_snapshot_id(name):
             raise NameTakenError(name=name, why="it means something else")
@@ -322,7 +322,9 @@ class Repository:
         return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
 
     def _create(self, name: str, data: Bytes) -> bool:
-        if self.config.conditional_writes and _honours_conditions(self.backend):  # it may have changed
+        if self.config.conditional_writes and _supports_conditional_writes(
+            self.backend
+        ):  # it may have changed
             return self.backend.put_if_absent(name, data)
         # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
         if self.backend.head(name) is not None:
@@ -335,7 +337,7 @@ class Repository:
     def read_index(self, digest: str) -> list[IndexedPack]:
         """One index object, checked."""
         name = layout.index_name(digest)
-        data = layout.read_addressed(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
+        data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.sealer)
 
     def list_indexes(self) -> Sequence[str]:
@@ -370,7 +372,7 @@ class Repository:
         """
         return load_index(self, on_damage, trash)
 
-    def explain_lost(self, digest: str, size: int) -> IntegrityError:
+    def lost_pack_error(self, digest: str, size: int) -> IntegrityError:
         """The error for a lost pack: it is missing or has the wrong size."""
         name = layout.pack_name(digest)
         found = self.backend.head(name)
@@ -383,7 +385,7 @@ def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
     return [commit.ref for commit in in_order(commits, datetime.now(UTC))]
 
 
-def _honours_conditions(backend: Backend) -> bool:
+def _supports_conditional_writes(backend: Backend) -> bool:
     """Test whether a second put_if_absent fails; some servers ignore the condition."""
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     honoured = backend.put_if_absent(name, b"1") and not backend.put_if_absent(name, b"2")

@@ -17,7 +17,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 
 @dataclass(frozen=True)
-class Candidate:
+class RetentionCandidate:
     """A snapshot as the rules see it."""
 
     ref: SnapshotRef
@@ -53,7 +53,7 @@ class RetentionPolicy:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class RetentionDecision:
     """The decision for one snapshot."""
 
     ref: SnapshotRef
@@ -65,18 +65,22 @@ class Verdict:
         return bool(self.reasons)
 
 
-def judge(candidates: Iterable[Candidate], policy: RetentionPolicy, now: datetime) -> list[Verdict]:
+def apply_retention(
+    candidates: Iterable[RetentionCandidate], policy: RetentionPolicy, now: datetime
+) -> list[RetentionDecision]:
     """One verdict for each snapshot.
 
     :param candidates: by job id and owner, then from the oldest to the newest; so are the verdicts.
     """
     verdicts = []
     for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner)):
-        verdicts += _judge_job(list(snapshots), policy, now)
+        verdicts += _decide_for_job(list(snapshots), policy, now)
     return verdicts
 
 
-def _judge_job(snapshots: list[Candidate], policy: RetentionPolicy, now: datetime) -> list[Verdict]:
+def _decide_for_job(
+    snapshots: list[RetentionCandidate], policy: RetentionPolicy, now: datetime
+) -> list[RetentionDecision]:
     """`snapshots` are those of one job, from the oldest to the newest."""
     reasons: dict[SnapshotRef, list[str]] = {found.ref: [] for found in snapshots}
     for found in snapshots:
@@ -108,7 +112,7 @@ def _judge_job(snapshots: list[Candidate], policy: RetentionPolicy, now: datetim
         for found in good:
             if newest - found.created <= policy.within:
                 reasons[found.ref].append("within")
-    return [Verdict(found.ref, tuple(reasons[found.ref])) for found in snapshots]
+    return [RetentionDecision(found.ref, tuple(reasons[found.ref])) for found in snapshots]
 
 
 Period = Callable[[datetime], Hashable] | None

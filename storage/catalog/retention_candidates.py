@@ -6,18 +6,18 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
-from cw_snapshot.storage.catalog.order import in_order, rival
+from cw_snapshot.storage.catalog.order import in_order, possibly_newer
 from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.catalog.pins import list_pins
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import Candidate
+from cw_snapshot.storage.catalog.retention import RetentionCandidate
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
-def candidates(
+def load_candidates(
     repository: Repository, refs: Sequence[SnapshotRef], damaged: Callable[[IntegrityError], None]
-) -> list[Candidate]:
+) -> list[RetentionCandidate]:
     """The snapshots that are still there, by job id and owner, and from the oldest to the newest.
 
     :param damaged: called for a commit that can't be read; if it returns, that snapshot is left out.
@@ -29,12 +29,12 @@ def candidates(
     jobs: dict[tuple[str, str], list[Commit]] = {}
     for commit in commits:
         jobs.setdefault((commit.job, owner_of_commit(commit)), []).append(commit)
-    now, found = datetime.now(UTC), list[Candidate]()
+    now, found = datetime.now(UTC), list[RetentionCandidate]()
     for (_, owner), own in sorted(jobs.items()):
         ordered = in_order(own, now)
-        may_be_newest = rival([commit for commit in ordered if commit.ref not in bad], now)
+        may_be_newest = possibly_newer([commit for commit in ordered if commit.ref not in bad], now)
         found += [
-            Candidate(
+            RetentionCandidate(
                 commit.ref,
                 commit.created,
                 pinned=commit.ref in pinned,

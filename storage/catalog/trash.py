@@ -20,8 +20,8 @@ from datetime import timedelta
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.documents import Fields, check_seal, parse_object, seal
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     ForeignObjectError,
     IntegrityError,
@@ -37,7 +37,7 @@ from cw_snapshot.storage.pages import Bytes
 SCHEMA = "cw-snapshot/trash/1"
 MAX_TRASH_SIZE = 32 << 20
 """Largest trash entry that a reader accepts, in bytes."""
-MOST_NAMES = 100_000
+MAX_NAMES = 100_000
 """Objects that one entry names; more need several."""
 FEW_NAMES = 32
 """Objects that an entry of less than 4 KiB names."""
@@ -107,12 +107,12 @@ class TrashEntry:
     """Why the entry is unreadable. It may then name anything."""
 
     @property
-    def ends(self) -> float:
+    def deletable_at(self) -> float:
         """The earliest time for deletion, by the store's clock."""
         return self.condemned + self.grace
 
 
-def read_trash(backend: Backend, sealer: Sealer, known: Collection[str] = ()) -> list[TrashEntry]:
+def read_trash(backend: Backend, sealer: RepositoryCipher, known: Collection[str] = ()) -> list[TrashEntry]:
     """All entries but those whose names are `known`.
 
     An unreadable entry is listed with its `damage`. It must not block takes or restores. It deletes nothing,
@@ -133,7 +133,7 @@ def read_trash(backend: Backend, sealer: Sealer, known: Collection[str] = ()) ->
     return entries
 
 
-def condemned_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Collection[str]:
+def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Collection[str]:
     """Those of `packs` that `entries` condemn."""
     entries = list(entries)
     if any(entry.damage for entry in entries):
@@ -141,8 +141,12 @@ def condemned_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Co
     return frozenset[str]().union(*(entry.packs for entry in entries))
 
 
-def condemn(
-    backend: Backend, sealer: Sealer, grace: timedelta, packs: Sequence[str], manifests: Sequence[str]
+def mark_for_deletion(
+    backend: Backend,
+    sealer: RepositoryCipher,
+    grace: timedelta,
+    packs: Sequence[str],
+    manifests: Sequence[str],
 ) -> int:
     """Write entries that name these digests, packs first, and return how many were named. A nearly full store
     gets only a few; deleting those makes room for more.
@@ -160,31 +164,31 @@ def condemn(
             "manifests": [digest for kind, digest in part if kind == "manifests"],
         }
         name = f"{layout.TRASH}{secrets.token_hex(16)}"
-        backend.put(name, sealer.seal(seal(document), name))
+        backend.put(name, sealer.encrypt(encode_with_checksum(document), name))
 
-    for at in range(0, len(names), MOST_NAMES):
+    for at in range(0, len(names), MAX_NAMES):
         try:
-            write(names[at : at + MOST_NAMES])
+            write(names[at : at + MAX_NAMES])
         except StoreFullError:
             write(names[at : at + FEW_NAMES])
             return at + FEW_NAMES
     return len(names)
 
 
-def decode_trash(data: Bytes, name: str, modified: float, sealer: Sealer) -> TrashEntry:
+def decode_trash(data: Bytes, name: str, modified: float, sealer: RepositoryCipher) -> TrashEntry:
     """Parse the trash entry `name`, which the store lists with the time `modified`.
 
     :raises TrashDamagedError: it is not a trash entry, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = bytes(sealer.open(data, name))
+        data = bytes(sealer.decrypt(data, name))
         document = parse_object(data)
-        fields = Fields(document)
+        fields = JsonFields(document)
         schema = fields.text("schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-        check_seal(document, data)
+        verify_checksum(document, data)
         owner = fields.text("repository")
         if owner != sealer.repository_id:
             raise ForeignObjectError(name=name, found=owner[:80], expected=sealer.repository_id)
@@ -199,7 +203,7 @@ def decode_trash(data: Bytes, name: str, modified: float, sealer: Sealer) -> Tra
         raise TrashDamagedError(name=name, what=str(error)) from error
 
 
-def _digests(fields: Fields, key: str) -> frozenset[str]:
+def _digests(fields: JsonFields, key: str) -> frozenset[str]:
     found = fields.sequence(key)
     if not all(isinstance(digest, str) and layout.is_digest(digest) for digest in found):
         raise ValueError(f'"{key}" names invalid objects')

@@ -4,7 +4,7 @@ AES-256-GCM. The repository has one random master key; each object has a random 
 the object's key from both. So no writer has to remember a counter, and no nonce repeats: in a pack it is the
 offset, and every other object is sealed in one piece.
 
-A repository without encryption has a `Sealer` without a key, which leaves all bytes as they are.
+A repository without encryption has a `RepositoryCipher` without a key, which leaves all bytes as they are.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ SALT_SIZE = 32
 TAG_SIZE = 16
 """Bytes that sealing adds to each part."""
 
-MAX_SEALED_SIZE = (1 << 31) - 1
+MAX_PLAINTEXT_SIZE = (1 << 31) - 1
 """Bytes that one call of the library seals."""
 
 _MAGIC = b"CWSNSEAL"
 _VERSION = 1
 _HEADER = struct.Struct("<8sII32s")
-_ONLY = bytes(12)
+_ZERO_NONCE = bytes(12)
 """The nonce of a key that seals one thing."""
 
-_UNTRUE = "it was changed, or belongs to another object or repository: the key does not open it"
-_OPEN = "it is not encrypted, but this repository is"
+_AUTHENTICATION_FAILED = (
+    "it was changed, or belongs to another object or repository: the key does not open it"
+)
+_NOT_ENCRYPTED = "it is not encrypted, but this repository is"
 
 
 def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
@@ -44,7 +46,7 @@ def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
     return HKDF(algorithm=SHA256(), length=KEY_SIZE, salt=salt, info=info).derive(secret)
 
 
-class PackSealer:
+class PackCipher:
     """Seals the parts of one pack, each at its offset."""
 
     def __init__(self, master: bytes | None, salt: bytes) -> None:
@@ -54,14 +56,14 @@ class PackSealer:
         """Bytes that sealing adds to a part."""
         self._cipher = AESGCM(derive_key(master, salt, "pack")) if master and salt else None
 
-    def seal(self, part: Bytes, offset: int, target: memoryview) -> None:
+    def encrypt(self, part: Bytes, offset: int, target: memoryview) -> None:
         """Write `part`, sealed, to `target`, which is `overhead` bytes longer and does not overlap it."""
         if self._cipher is None:
             target[:] = part
         else:
-            self._cipher.encrypt_into(*self._place(offset, part), target)
+            self._cipher.encrypt_into(*self._aead_arguments(offset, part), target)
 
-    def open(self, part: Bytes, offset: int) -> Bytes:
+    def decrypt(self, part: Bytes, offset: int) -> Bytes:
         """What was sealed at `offset`; `part` itself where nothing is encrypted.
 
         :raises ValueError: the bytes, the pack or the offset are wrong.
@@ -69,11 +71,11 @@ class PackSealer:
         if self._cipher is None:
             return part
         room = memoryview(bytearray(max(0, len(part) - TAG_SIZE)))
-        for fault in self.open_all([(part, offset)], room).values():
+        for fault in self.decrypt_all([(part, offset)], room).values():
             raise ValueError(fault)
         return room
 
-    def open_all(self, parts: Iterable[tuple[Bytes, int]], room: memoryview) -> dict[int, str]:
+    def decrypt_all(self, parts: Iterable[tuple[Bytes, int]], room: memoryview) -> dict[int, str]:
         """Decrypt the parts into `room`, back to back.
 
         :param parts: each with its offset.
@@ -85,18 +87,18 @@ class PackSealer:
         for number, (part, offset) in enumerate(parts):
             end = begin + len(part) - TAG_SIZE
             try:  # `decrypt` would block all other Python threads
-                self._cipher.decrypt_into(*self._place(offset, part), room[begin:end])
+                self._cipher.decrypt_into(*self._aead_arguments(offset, part), room[begin:end])
             except (InvalidTag, ValueError):
-                faults[number] = _UNTRUE
+                faults[number] = _AUTHENTICATION_FAILED
             begin = end
         return faults
 
-    def _place(self, offset: int, part: Bytes) -> tuple[bytes, Bytes, bytes]:
+    def _aead_arguments(self, offset: int, part: Bytes) -> tuple[bytes, Bytes, bytes]:
         nonce = offset.to_bytes(12, "little")
         return nonce, part, self.salt + nonce
 
 
-class Sealer:
+class RepositoryCipher:
     """Seals the objects of one repository."""
 
     def __init__(self, repository_id: str, master: bytes | None = None) -> None:
@@ -108,20 +110,22 @@ class Sealer:
     def encrypts(self) -> bool:
         return self._master is not None
 
-    def seal(self, data: Bytes, what: str) -> Bytes:
+    def encrypt(self, data: Bytes, what: str) -> Bytes:
         """`data` as it is stored.
 
         :param what: the object's kind, with its name where that must not change: it opens as nothing else.
-        :raises ValueError: it is larger than `MAX_SEALED_SIZE`.
+        :raises ValueError: it is larger than `MAX_PLAINTEXT_SIZE`.
         """
         if self._master is None:
             return data
-        if len(data) > MAX_SEALED_SIZE:
+        if len(data) > MAX_PLAINTEXT_SIZE:
             raise ValueError(f"{len(data)} bytes can't be sealed in one piece")
         header = _HEADER.pack(_MAGIC, _VERSION, 0, secrets.token_bytes(SALT_SIZE))
-        return header + self._cipher(header).encrypt(_ONLY, data, self._bound(header, what))
+        return header + self._object_cipher(header).encrypt(
+            _ZERO_NONCE, data, self._associated_data(header, what)
+        )
 
-    def open(self, data: Bytes, what: str) -> Bytes:
+    def decrypt(self, data: Bytes, what: str) -> Bytes:
         """The original bytes of a sealed object.
 
         :raises ValueError: `data` is not what `seal` gave for `what` in this repository.
@@ -130,31 +134,33 @@ class Sealer:
             return data
         header = bytes(data[: _HEADER.size])
         if len(data) < _HEADER.size + TAG_SIZE or not header.startswith(_MAGIC):
-            raise ValueError(_OPEN)
+            raise ValueError(_NOT_ENCRYPTED)
         if _HEADER.unpack(header)[1] != _VERSION:
             raise ValueError(f"version {_HEADER.unpack(header)[1]} of its encryption is not known")
         try:
             sealed = memoryview(data)[_HEADER.size :]
-            return self._cipher(header).decrypt(_ONLY, sealed, self._bound(header, what))
+            return self._object_cipher(header).decrypt(
+                _ZERO_NONCE, sealed, self._associated_data(header, what)
+            )
         except InvalidTag as error:
-            raise ValueError(_UNTRUE) from error
+            raise ValueError(_AUTHENTICATION_FAILED) from error
 
-    def new_pack(self) -> PackSealer:
+    def for_new_pack(self) -> PackCipher:
         """The sealer for a new pack."""
-        return PackSealer(self._master, secrets.token_bytes(SALT_SIZE) if self._master else b"")
+        return PackCipher(self._master, secrets.token_bytes(SALT_SIZE) if self._master else b"")
 
-    def pack(self, salt: bytes) -> PackSealer:
+    def for_pack(self, salt: bytes) -> PackCipher:
         """The sealer for the pack with this salt.
 
         :raises ValueError: it is encrypted, and the repository is not, or the other way round.
         """
         if bool(salt) != self.encrypts:
-            raise ValueError(_OPEN if self.encrypts else _UNTRUE)
-        return PackSealer(self._master, salt)
+            raise ValueError(_NOT_ENCRYPTED if self.encrypts else _AUTHENTICATION_FAILED)
+        return PackCipher(self._master, salt)
 
-    def _cipher(self, header: bytes) -> AESGCM:
+    def _object_cipher(self, header: bytes) -> AESGCM:
         assert self._master is not None
         return AESGCM(derive_key(self._master, header[-SALT_SIZE:], "object"))
 
-    def _bound(self, header: bytes, what: str) -> bytes:
+    def _associated_data(self, header: bytes, what: str) -> bytes:
         return header + f"{self.repository_id} {what}".encode()

@@ -9,7 +9,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.encryption.keys import (
     MAX_KEY_OBJECT,
-    Effort,
+    Argon2Cost,
     MasterKey,
     Secret,
     StoredKey,
@@ -22,8 +22,8 @@ from cw_snapshot.storage.errors import (
     KeyDamagedError,
     KeyInUseError,
     KeyNeededError,
-    KeyNeededStillError,
     KeyNotFoundError,
+    KeyRemovalConflictError,
     ObjectMissingError,
     WrongKeyError,
 )
@@ -31,7 +31,7 @@ from cw_snapshot.storage.pages import Bytes
 
 
 @dataclass(frozen=True)
-class Opened:
+class UnlockedKey:
     """A master key, and the key object that gave it."""
 
     master: bytes = field(repr=False)
@@ -64,7 +64,7 @@ class Keyring:
                 found.append(key)
         return sorted(found, key=lambda key: (key.created, key.id)), problems
 
-    def unlock(self, secrets: Sequence[Secret]) -> Opened:
+    def unlock(self, secrets: Sequence[Secret]) -> UnlockedKey:
         """The master key, by the first of `secrets` that opens any key.
 
         :raises KeyNeededError: there are no secrets.
@@ -74,14 +74,14 @@ class Keyring:
             raise KeyNeededError(store=self._backend.location)
         for secret in secrets:
             if isinstance(secret, MasterKey):
-                return Opened(secret.key, None)
+                return UnlockedKey(secret.key, None)
         wrapping = [secret for secret in secrets if not isinstance(secret, MasterKey)]
         keys, problems = self.list()
         for secret in wrapping:
             for key in keys:
                 master = key.unwrap(secret)
                 if master is not None:
-                    return Opened(master, key.id)
+                    return UnlockedKey(master, key.id)
         there = [f"{key.id}: {key.kind} {key.label}".rstrip() for key in keys]
         raise WrongKeyError(
             store=self._backend.location,
@@ -89,12 +89,12 @@ class Keyring:
             evidence=[*there, *(f"{problem.message} {problem.fix}" for problem in problems)],
         )
 
-    def opened_by(self, secret: WrappingSecret) -> str | None:
+    def find_key_id(self, secret: WrappingSecret) -> str | None:
         """The id of a key that `secret` opens."""
         return next((key.id for key in self.list()[0] if key.unwrap(secret) is not None), None)
 
     def add(
-        self, master: bytes, secret: WrappingSecret, label: str = "", effort: Effort | None = None
+        self, master: bytes, secret: WrappingSecret, label: str = "", effort: Argon2Cost | None = None
     ) -> str:
         """Let `secret` open the repository too. Returns the new key's id."""
         key_id, data = wrap_key(master, secret, self._repository_id, label, effort)
@@ -124,7 +124,7 @@ class Keyring:
         # If two callers remove each other's key, the later one notices here.
         if opened_by is not None and self._backend.head(layout.key_name(opened_by)) is None:
             self._put(name, data)
-            raise KeyNeededStillError(key=key_id, gone=opened_by)
+            raise KeyRemovalConflictError(key=key_id, gone=opened_by)
 
     def _put(self, name: str, data: Bytes) -> None:
         for copy in (layout.SPARE + name, name):

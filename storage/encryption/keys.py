@@ -15,7 +15,13 @@ from argon2.low_level import Type, hash_secret_raw
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from cw_snapshot.storage.documents import Fields, canonical, check_seal, parse_object, seal
+from cw_snapshot.storage.documents import (
+    JsonFields,
+    canonical,
+    encode_with_checksum,
+    parse_object,
+    verify_checksum,
+)
 from cw_snapshot.storage.encryption.cipher import KEY_SIZE, SALT_SIZE, TAG_SIZE, derive_key
 from cw_snapshot.storage.errors import KeyDamagedError, UnsupportedFormatError
 
@@ -23,12 +29,12 @@ SCHEMA = "cw-snapshot/key/1"
 MAX_KEY_OBJECT = 64 << 10
 """Largest key object that a reader accepts, in bytes."""
 ID_SIZE = 8
-LEAST_KEY_FILE = 32
+MIN_KEY_FILE_SIZE = 32
 """Minimum size of a key file, in bytes."""
-LONGEST_LABEL = 200
+MAX_LABEL_LENGTH = 200
 
 _PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
-_ONLY = bytes(12)
+_ZERO_NONCE = bytes(12)
 """The nonce of a key that seals one thing."""
 
 _MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
@@ -49,7 +55,7 @@ class Passphrase:
 
 @dataclass(frozen=True)
 class KeyFile:
-    """At least `LEAST_KEY_FILE` random bytes, in whatever form."""
+    """At least `MIN_KEY_FILE_SIZE` random bytes, in whatever form."""
 
     data: bytes = field(repr=False)
     origin: str
@@ -69,7 +75,7 @@ Secret = WrappingSecret | MasterKey
 
 
 @dataclass(frozen=True)
-class Effort:
+class Argon2Cost:
     """The cost of trying one passphrase, as RFC 9106 recommends for low-memory machines."""
 
     memory_kib: int = 64 << 10
@@ -97,17 +103,21 @@ class StoredKey:
         wrapped = bytes.fromhex(self.document["wrapped"])
         try:
             return AESGCM(_wrapping_key(secret, self.document["kdf"])).decrypt(
-                _ONLY, wrapped, _bound(self.document)
+                _ZERO_NONCE, wrapped, _associated_data(self.document)
             )
         except InvalidTag:
             return None
 
 
 def wrap_key(
-    master: bytes, secret: WrappingSecret, repository_id: str, label: str = "", effort: Effort | None = None
+    master: bytes,
+    secret: WrappingSecret,
+    repository_id: str,
+    label: str = "",
+    effort: Argon2Cost | None = None,
 ) -> tuple[str, bytes]:
     """Id and bytes of a new key object, which lets `secret` open the repository."""
-    effort = effort or Effort()
+    effort = effort or Argon2Cost()
     kdf: dict[str, Any] = {"algorithm": _KEY_FILE, "salt": secrets.token_hex(SALT_SIZE)}
     if isinstance(secret, Passphrase):
         kdf |= {
@@ -124,8 +134,8 @@ def wrap_key(
         "created": datetime.now(UTC).isoformat(timespec="seconds"),
         "kdf": kdf,
     }
-    wrapped = AESGCM(_wrapping_key(secret, kdf)).encrypt(_ONLY, master, _bound(document))
-    return document["id"], seal({**document, "wrapped": wrapped.hex()})
+    wrapped = AESGCM(_wrapping_key(secret, kdf)).encrypt(_ZERO_NONCE, master, _associated_data(document))
+    return document["id"], encode_with_checksum({**document, "wrapped": wrapped.hex()})
 
 
 def decode_key(data: bytes, name: str) -> StoredKey:
@@ -135,19 +145,19 @@ def decode_key(data: bytes, name: str) -> StoredKey:
     """
     try:
         document = parse_object(data)
-        fields = Fields(document)
+        fields = JsonFields(document)
         schema = fields.text("schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-        check_seal(document, data)
+        verify_checksum(document, data)
         fields.hex("wrapped", KEY_SIZE + TAG_SIZE)
         created = datetime.fromisoformat(fields.text("created"))
         if created.tzinfo is None:
             raise ValueError("its time has no zone")
         key = StoredKey(
             id=fields.hex("id", ID_SIZE).hex(),
-            kind=_kind(name, fields.fields("kdf")),
-            label=fields.text("label")[:LONGEST_LABEL],
+            kind=_secret_kind(name, fields.fields("kdf")),
+            label=fields.text("label")[:MAX_LABEL_LENGTH],
             created=created.astimezone(UTC),
             repository_id=fields.text("repository"),
             document=document,
@@ -159,7 +169,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
         raise KeyDamagedError(name=name, what=str(error)) from error
 
 
-def _kind(name: str, kdf: Fields) -> str:
+def _secret_kind(name: str, kdf: JsonFields) -> str:
     """The kind of secret that these parameters are for."""
     kdf.hex("salt", SALT_SIZE)
     algorithm = kdf.text("algorithm")
@@ -190,6 +200,6 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
     )
 
 
-def _bound(document: dict[str, Any]) -> bytes:
+def _associated_data(document: dict[str, Any]) -> bytes:
     """The key object without the wrapped key. Any change to it is detected."""
     return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})

@@ -56,7 +56,7 @@ class ChunkerParams:
 
 
 @dataclass(frozen=True)
-class Cuts:
+class ChunkBoundaries:
     """Extents of one call of `cut`, in address order; arrays of equal length."""
 
     first: NDArray[np.int64]
@@ -70,9 +70,9 @@ class Cuts:
     """Index of the first page that belongs to no extent yet; the number of pages if all do."""
 
 
-def cut(
+def find_boundaries(
     pages: NDArray[np.uint64], addresses: NDArray[np.uint64], params: ChunkerParams, *, last: bool
-) -> Cuts:
+) -> ChunkBoundaries:
     """Cut `pages`, shape (n, 512), at `addresses`, shape (n,), ascending; n is at least 1.
 
     Pages left open by the call before come first. `last` says that nothing follows: no chunk
@@ -91,7 +91,9 @@ def cut(
     if not ended:
         open_from = int(first[-1])
         first, length = first[:-1], length[:-1]
-    return Cuts(first=first, pages=length, start=addresses[first], zero=zero[first], open_from=open_from)
+    return ChunkBoundaries(
+        first=first, pages=length, start=addresses[first], zero=zero[first], open_from=open_from
+    )
 
 
 def _classify(

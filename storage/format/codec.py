@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.format import byte_planes
-from cw_snapshot.storage.format.compression import Effort
+from cw_snapshot.storage.format.compression import CompressionEffort
 from cw_snapshot.storage.format.native import LIBRARY, address
 from cw_snapshot.storage.pages import Bytes
 
@@ -27,10 +27,10 @@ else:
 _QUICK_LEVEL, _THOROUGH_LEVEL = 1, 6
 """zstd levels."""
 
-_ONLY_REPEATS = -5
+_MATCH_ONLY_LEVEL = -5
 """A zstd level that only finds repeated strings."""
 
-_NO_STRINGS = -(1 << 17)
+_NO_MATCH_LEVEL = -(1 << 17)
 """The lowest level of zstd."""
 
 _LITERALS, _COMPRESSED = 1002, 1
@@ -39,13 +39,13 @@ _LITERALS, _COMPRESSED = 1002, 1
 SAMPLE_BYTES = 4 << 10
 """The middle of a chunk, which decides how the whole is stored."""
 
-_SURELY = 0.6
+_NON_NUMERIC_RATIO = 0.6
 """A sample that zstd makes this small is text, code or a table, not numbers with random fractions."""
 
-_SAME_EXPONENTS = 0.02
+_RATIO_TOLERANCE = 0.02
 """How much the compression of neighbouring tensor parts varies, as a share of a chunk."""
 
-_WORTH_KEEPING = 0.97
+_MAX_USEFUL_RATIO = 0.97
 """Compressed data is kept if it is at most this share of the raw size."""
 
 
@@ -69,71 +69,73 @@ class Compressor:
     def __init__(self) -> None:
         self._quick = zstandard.ZstdCompressor(level=_QUICK_LEVEL).compress
         self._thorough = zstandard.ZstdCompressor(level=_THOROUGH_LEVEL).compress
-        self._exponents = huffman()
-        self._repeats = zstandard.ZstdCompressor(level=_ONLY_REPEATS).compress
+        self._exponents = huffman_compressor()
+        self._repeats = zstandard.ZstdCompressor(level=_MATCH_ONLY_LEVEL).compress
         self._room = np.empty(0, np.uint8)
         """Scratch space for planes. Allocating it per chunk would cost more than the split."""
         self._planes = self._room.reshape(1, 0)
         self._before = Codec.RAW, 1.0
         """The previous chunk's codec, and the size of its compressed part as a share of the chunk."""
 
-    def compress(self, data: memoryview, effort: Effort = Effort.USUAL) -> tuple[Codec, Bytes]:
+    def compress(
+        self, data: memoryview, effort: CompressionEffort = CompressionEffort.USUAL
+    ) -> tuple[Codec, Bytes]:
         """The codec chosen and the bytes to store.
 
         :param data: a chunk that is no longer needed: the result may overwrite it.
         """
         codec, share = self._before
-        packed = self._pack(codec, data, effort) if effort is Effort.USUAL else data
-        if packed is data or not self._is_alike(codec, share, data, packed):
-            chosen = self._choose(data, effort)
+        packed = self._encode(codec, data, effort) if effort is CompressionEffort.USUAL else data
+        if packed is data or not self._resembles_previous(codec, share, data, packed):
+            chosen = self._choose_codec(data, effort)
             if chosen is not codec or packed is data:
-                codec, packed = chosen, self._pack(chosen, data, effort)
+                codec, packed = chosen, self._encode(chosen, data, effort)
         self._before = codec, len(packed) / len(data)
         saved = len(data) // _WIDTHS.get(codec, 1) - len(packed)
-        if saved < (1 - _WORTH_KEEPING) * len(data):
+        if saved < (1 - _MAX_USEFUL_RATIO) * len(data):
             return Codec.RAW, data
         return codec, packed if codec is Codec.ZSTD else byte_planes.join(self._planes[:-1], packed, data)
 
-    def _pack(self, codec: Codec, data: memoryview, effort: Effort) -> Bytes:
+    def _encode(self, codec: Codec, data: memoryview, effort: CompressionEffort) -> Bytes:
         """Compress the whole chunk or its highest plane. Returns `data` itself if it stays raw."""
         if codec is Codec.RAW:
             return data
         if codec is Codec.ZSTD:
-            return (self._thorough if effort is Effort.MOST else self._quick)(data)
+            return (self._thorough if effort is CompressionEffort.MOST else self._quick)(data)
         if len(self._room) < len(data):
             self._room = np.empty(len(data), np.uint8)
         self._planes = byte_planes.split(data, _WIDTHS[codec], self._room)
         return self._exponents(self._planes[-1].data)
 
-    def _is_alike(self, codec: Codec, share: float, data: memoryview, packed: Bytes) -> bool:
+    def _resembles_previous(self, codec: Codec, share: float, data: memoryview, packed: Bytes) -> bool:
         """Whether a chunk, `packed` like the previous one (which shrank to `share`), is of the same kind.
 
         Most neighbours are, and need no more samples.
         """
         left = len(packed) / len(data)
         if codec is Codec.ZSTD:
-            return left <= _SURELY
+            return left <= _NON_NUMERIC_RATIO
         # With another word width, or non-numeric data, the lower half has no random fractions.
         width = _WIDTHS[codec]
         lower = np.frombuffer(_middle(data), np.uint8)[width // 2 - 1 :: width].tobytes()
-        return abs(left - share) <= _SAME_EXPONENTS and _share(self._exponents, lower) > _WORTH_KEEPING
+        return abs(left - share) <= _RATIO_TOLERANCE and _ratio(self._exponents, lower) > _MAX_USEFUL_RATIO
 
-    def _choose(self, data: memoryview, effort: Effort) -> Codec:
+    def _choose_codec(self, data: memoryview, effort: CompressionEffort) -> Codec:
         """The codec that compresses the middle of the chunk best."""
         sample = _middle(data)
-        if effort is Effort.LEAST:
-            return Codec.ZSTD if _share(self._quick, sample) <= _SURELY else Codec.RAW
+        if effort is CompressionEffort.LEAST:
+            return Codec.ZSTD if _ratio(self._quick, sample) <= _NON_NUMERIC_RATIO else Codec.RAW
         # Exponents are in the highest byte: the last of four, and in half precision also the second.
         places = np.frombuffer(sample, np.uint8)
-        second, last = (_share(self._exponents, places[place::4].tobytes()) for place in (1, 3))
+        second, last = (_ratio(self._exponents, places[place::4].tobytes()) for place in (1, 3))
         by_planes = (2 + second + last) / 4
-        if second > _WORTH_KEEPING and _share(self._repeats, sample) == 1:
+        if second > _MAX_USEFUL_RATIO and _ratio(self._repeats, sample) == 1:
             whole = 1.0  # no need to try, which takes 5 times as long: only the last plane can shrink
         else:
-            whole = _share(self._quick, sample)
-        if whole <= max(_SURELY, by_planes):
-            return Codec.ZSTD if whole <= _WORTH_KEEPING else Codec.RAW
-        return Codec.PLANES_2 if second <= _WORTH_KEEPING else Codec.PLANES_4
+            whole = _ratio(self._quick, sample)
+        if whole <= max(_NON_NUMERIC_RATIO, by_planes):
+            return Codec.ZSTD if whole <= _MAX_USEFUL_RATIO else Codec.RAW
+        return Codec.PLANES_2 if second <= _MAX_USEFUL_RATIO else Codec.PLANES_4
 
 
 def _middle(data: memoryview) -> memoryview:
@@ -141,17 +143,17 @@ def _middle(data: memoryview) -> memoryview:
     return data[begin : begin + SAMPLE_BYTES]
 
 
-def _share(compress: Callable[[Bytes], bytes], sample: Bytes) -> float:
+def _ratio(compress: Callable[[Bytes], bytes], sample: Bytes) -> float:
     """A sample's compressed size as a share of its raw size, at most 1."""
     return min(1.0, len(compress(sample)) / len(sample))
 
 
-def huffman() -> Callable[[Bytes], bytes]:
+def huffman_compressor() -> Callable[[Bytes], bytes]:
     """Makes Huffman-only zstd frames, without match search: exponents repeat only by chance.
 
     zstd's lowest levels skip the search, but by default they skip Huffman coding too.
     """
-    options = {zstd.CompressionParameter.compression_level: _NO_STRINGS, _LITERALS: _COMPRESSED}
+    options = {zstd.CompressionParameter.compression_level: _NO_MATCH_LEVEL, _LITERALS: _COMPRESSED}
     compressor = zstd.ZstdCompressor(options=options)
     return lambda data: compressor.compress(data, zstd.ZstdCompressor.FLUSH_FRAME)
 
@@ -164,7 +166,7 @@ LIBRARY.ZSTD_freeDCtx.argtypes = [ctypes.c_void_p]
 
 
 @dataclass(frozen=True)
-class Frames:
+class FrameBatch:
     """Several chunks as they are stored; arrays of equal length."""
 
     data: Bytes
@@ -187,7 +189,7 @@ class Decompressor:
         weakref.finalize(self, LIBRARY.ZSTD_freeDCtx, self._context).atexit = False
         self._room = np.empty(0, np.uint8)
 
-    def decompress(self, frames: Frames, chunks: memoryview) -> dict[int, str]:
+    def decompress(self, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
         """Write all chunks to `chunks`, back to back. Batching lets other Python threads run meanwhile.
 
         :returns: errors by frame number: an unknown codec, or not exactly one frame of that size. A bad frame
@@ -214,7 +216,7 @@ class Decompressor:
         return {at: fault.decode() for at, fault in enumerate(faults) if fault} if faulty else {}
 
 
-def unzstd(zstd: zstandard.ZstdDecompressor, frame: Bytes, raw_size: int) -> bytes:
+def decompress_exact(zstd: zstandard.ZstdDecompressor, frame: Bytes, raw_size: int) -> bytes:
     """Decompress one whole zstd frame of exactly `raw_size` bytes, or raise ValueError.
 
     The size in the frame's header is compared first, because zstandard allocates what it says.

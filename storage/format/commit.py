@@ -13,8 +13,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from cw_snapshot.storage.backends.layout import commit_name, is_digest
-from cw_snapshot.storage.documents import Fields, check_seal, parse_object, seal
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     BadIdentityError,
     CommitDamagedError,
@@ -28,8 +28,8 @@ SCHEMA = "cw-snapshot/commit/1"
 MAX_COMMIT_SIZE = 16 << 20
 """Largest commit object that a reader accepts, in bytes."""
 
-LONGEST_IDENTITY = 64
-LONGEST_NODE = 128
+MAX_IDENTITY_LENGTH = 64
+MAX_NODE_LENGTH = 128
 _IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
 _SNAPSHOT_ID = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}", re.ASCII)
 _ID_TIME = "%Y%m%dT%H%M%SZ"
@@ -89,7 +89,7 @@ class Commit:
         return SnapshotRef(self.job, self.snapshot)
 
 
-def check_identity(kind: str, value: str, longest: int = LONGEST_IDENTITY) -> None:
+def check_identity(kind: str, value: str, longest: int = MAX_IDENTITY_LENGTH) -> None:
     """Raise `BadIdentityError` unless `value` can be a job id, a label or (longer) a node name."""
     if len(value) > longest or not _IDENTITY.fullmatch(value):
         raise BadIdentityError(kind=kind, value=value[:200], longest=longest)
@@ -115,7 +115,7 @@ def snapshot_time(snapshot: str) -> datetime:
     return datetime.fromisoformat(snapshot.partition("-")[0])
 
 
-def encode_commit(commit: Commit, sealer: Sealer) -> Bytes:
+def encode_commit(commit: Commit, sealer: RepositoryCipher) -> Bytes:
     """The bytes of the commit object.
 
     :raises BadIdentityError: job, name or a node can't be used.
@@ -125,7 +125,7 @@ def encode_commit(commit: Commit, sealer: Sealer) -> Bytes:
     if commit.name is not None:
         check_identity("snapshot name", commit.name)
     for entry in commit.nodes:
-        check_identity("node name", entry.node, LONGEST_NODE)
+        check_identity("node name", entry.node, MAX_NODE_LENGTH)
     document: dict[str, Any] = {
         "schema": SCHEMA,
         "repository": sealer.repository_id,
@@ -141,30 +141,30 @@ def encode_commit(commit: Commit, sealer: Sealer) -> Bytes:
         "before": list(commit.before),
         "summary": dict(commit.summary),
     }
-    data = sealer.seal(seal(document), commit.ref.name)
+    data = sealer.encrypt(encode_with_checksum(document), commit.ref.name)
     if len(data) > MAX_COMMIT_SIZE:
         raise ValueError(f"the commit would have {len(data)} bytes; {MAX_COMMIT_SIZE} are allowed")
     return data
 
 
-def decode_commit(data: bytes, ref: SnapshotRef, sealer: Sealer) -> Commit:
+def decode_commit(data: bytes, ref: SnapshotRef, sealer: RepositoryCipher) -> Commit:
     """Parse the commit object of `ref`.
 
     :raises CommitDamagedError: it is not a commit, or not that of `ref`, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = bytes(sealer.open(data, ref.name))
+        data = bytes(sealer.decrypt(data, ref.name))
         document = parse_object(data)
-        fields = Fields(document)
+        fields = JsonFields(document)
         schema = fields.text("schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=ref.name, found=schema[:80], supported=SCHEMA)
-        check_seal(document, data)
+        verify_checksum(document, data)
         owner = fields.text("repository")
         if owner != sealer.repository_id:
             raise ForeignObjectError(name=ref.name, found=owner[:80], expected=sealer.repository_id)
-        commit = _commit(fields)
+        commit = _parse_commit(fields)
         if commit.ref != ref:
             raise ValueError(f"it is that of {commit.ref.name}")
         return commit
@@ -174,7 +174,7 @@ def decode_commit(data: bytes, ref: SnapshotRef, sealer: Sealer) -> Commit:
         raise CommitDamagedError(name=ref.name, what=error.message) from error
 
 
-def _commit(fields: Fields) -> Commit:
+def _parse_commit(fields: JsonFields) -> Commit:
     label = fields.optional_text("name")
     if label is not None:
         check_identity("snapshot name", label)
@@ -183,7 +183,7 @@ def _commit(fields: Fields) -> Commit:
         snapshot=fields.text("snapshot"),
         incarnation=fields.number("incarnation"),
         created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=UTC),
-        nodes=tuple(_node(Fields(row, "a node")) for row in fields.sequence("nodes")),
+        nodes=tuple(_parse_node(JsonFields(row, "a node")) for row in fields.sequence("nodes")),
         indexes=tuple(_digest(row) for row in fields.sequence("indexes")),
         name=label,
         before=tuple(_snapshot_id(row) for row in fields.optional_sequence("before")),
@@ -191,9 +191,9 @@ def _commit(fields: Fields) -> Commit:
     )
 
 
-def _node(fields: Fields) -> NodeManifest:
+def _parse_node(fields: JsonFields) -> NodeManifest:
     node = fields.text("node")
-    check_identity("node name", node, LONGEST_NODE)
+    check_identity("node name", node, MAX_NODE_LENGTH)
     return NodeManifest(node=node, digest=_digest(fields.text("manifest")), size=fields.number("size"))
 
 

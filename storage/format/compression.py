@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, StrEnum
 
 
-class Effort(Enum):
+class CompressionEffort(Enum):
     """How much time to spend on a chunk."""
 
     LEAST = "least"
@@ -22,11 +22,13 @@ class Compression(StrEnum):
     AUTO = "auto"
     SMALL = "small"
 
-    def effort(self, *, uploads_wait: bool) -> Effort:
+    def effort(self, *, uploads_wait: bool) -> CompressionEffort:
         """How long to work on the next chunks.
 
         :param uploads_wait: full packs wait for the store, so there is spare CPU time.
         """
         if self is Compression.FAST:
-            return Effort.LEAST
-        return Effort.MOST if uploads_wait or self is Compression.SMALL else Effort.USUAL
+            return CompressionEffort.LEAST
+        return (
+            CompressionEffort.MOST if uploads_wait or self is Compression.SMALL else CompressionEffort.USUAL
+        )

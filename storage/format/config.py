@@ -11,8 +11,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from cw_snapshot.storage.documents import Fields, canonical, check_seal, parse_object, seal
-from cw_snapshot.storage.encryption.cipher import KEY_SIZE, Sealer
+from cw_snapshot.storage.documents import (
+    JsonFields,
+    canonical,
+    encode_with_checksum,
+    parse_object,
+    verify_checksum,
+)
+from cw_snapshot.storage.encryption.cipher import KEY_SIZE, RepositoryCipher
 from cw_snapshot.storage.errors import ConfigDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunker import ChunkerParams
 
@@ -71,10 +77,10 @@ def encode_config(config: RepositoryConfig) -> bytes:
         "capabilities": {"conditional_writes": config.conditional_writes},
     }
     if config.master is None:
-        return seal({**outside, "version": VERSION, **inside})
-    sealed = bytes(Sealer(config.repository_id, config.master).seal(canonical(inside), _KIND))
+        return encode_with_checksum({**outside, "version": VERSION, **inside})
+    sealed = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
     encryption = {"algorithm": ENCRYPTION, "sealed": sealed.hex()}
-    return seal({**outside, "version": ENCRYPTED_VERSION, "encryption": encryption})
+    return encode_with_checksum({**outside, "version": ENCRYPTED_VERSION, "encryption": encryption})
 
 
 def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
@@ -86,37 +92,39 @@ def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
     """
     try:
         document = parse_object(data)
-        fields = Fields(document)
+        fields = JsonFields(document)
         if fields.text("format") != FORMAT:
             raise ValueError("it is not the config of a repository")
         version = fields.number("version")
         if version not in (VERSION, ENCRYPTED_VERSION):
             supported = f"versions {VERSION} and {ENCRYPTED_VERSION}"
             raise UnsupportedFormatError(name=name, found=f"version {version}", supported=supported)
-        check_seal(document, data)
+        verify_checksum(document, data)
         repository_id = fields.hex("id", ID_SIZE).hex()
         master = None
         if version == ENCRYPTED_VERSION:
             encryption = fields.fields("encryption")
-            _require(name, f"encryption {encryption.text('algorithm')[:40]}", f"encryption {ENCRYPTION}")
+            _require_supported(
+                name, f"encryption {encryption.text('algorithm')[:40]}", f"encryption {ENCRYPTION}"
+            )
             master = unlock(repository_id)
-            document = _open(encryption.text("sealed"), Sealer(repository_id, master))
-        return _config(name, document, repository_id, master)
+            document = _decrypt(encryption.text("sealed"), RepositoryCipher(repository_id, master))
+        return _parse_config(name, document, repository_id, master)
     except ValueError as error:
         raise ConfigDamagedError(name=name, what=str(error)) from error
 
 
-def _open(sealed: str, sealer: Sealer) -> dict[str, Any]:
-    return parse_object(bytes(sealer.open(bytes.fromhex(sealed), _KIND)))
+def _decrypt(sealed: str, sealer: RepositoryCipher) -> dict[str, Any]:
+    return parse_object(bytes(sealer.decrypt(bytes.fromhex(sealed), _KIND)))
 
 
-def _config(
+def _parse_config(
     name: str, inside: Mapping[str, Any], repository_id: str, master: bytes | None
 ) -> RepositoryConfig:
-    fields = Fields(inside)
+    fields = JsonFields(inside)
     chunker, hashing = fields.fields("chunker"), fields.fields("hash")
-    _require(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
-    _require(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
+    _require_supported(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
+    _require_supported(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
     return RepositoryConfig(
         repository_id=repository_id,
         chunker=ChunkerParams(
@@ -130,6 +138,6 @@ def _config(
     )
 
 
-def _require(name: str, found: str, supported: str) -> None:
+def _require_supported(name: str, found: str, supported: str) -> None:
     if found != supported:
         raise UnsupportedFormatError(name=name, found=found, supported=supported)

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from cw_snapshot.storage.encryption.cipher import SALT_SIZE, Sealer
+from cw_snapshot.storage.encryption.cipher import SALT_SIZE, RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, IndexDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.packs import (
@@ -50,7 +50,7 @@ _INTERIM = 0xFFFF_FFFF
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
 
 # Real hashes never give more distinct ids than this with the same first word.
-_MAX_TWINS = 256
+_MAX_PREFIX_COLLISIONS = 256
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class IndexedPack:
     """Indexed before its writer finished. The writer may run for hours more."""
 
 
-def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool = False) -> Bytes:
+def encode_index(packs: Sequence[IndexedPack], sealer: RepositoryCipher, *, unique: bool = False) -> Bytes:
     """The bytes of an index object over `packs`.
 
     Without encryption, the same packs in any order give the same bytes.
@@ -75,7 +75,7 @@ def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool =
     :param unique: add random bytes, so that the result is never the same.
     """
     packs = sorted(packs, key=lambda pack: pack.digest)
-    version, record = _form(sealer)
+    version, record = _version_and_record(sealer)
     table = np.zeros(len(packs), dtype=record)
     for row, pack in zip(table, packs, strict=True):
         row["digest"] = np.frombuffer(bytes.fromhex(pack.digest), dtype=np.uint8)
@@ -89,17 +89,17 @@ def encode_index(packs: Sequence[IndexedPack], sealer: Sealer, *, unique: bool =
     total = int(table["count"].sum(dtype=np.uint64))
     header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(sealer.repository_id))
     data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
-    return sealer.seal(data, _KIND)
+    return sealer.encrypt(data, _KIND)
 
 
-def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
+def decode_index(data: Bytes, name: str, sealer: RepositoryCipher) -> list[IndexedPack]:
     """Parse the index object `name`. The entries are views of `data`, or of what it was decrypted to.
 
     :raises IndexDamagedError: it is not an index, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = sealer.open(data, _KIND)
+        data = sealer.decrypt(data, _KIND)
     except ValueError as error:
         raise IndexDamagedError(name=name, what=str(error)) from error
     if len(data) < _HEADER.size:
@@ -107,7 +107,7 @@ def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
     magic, version, pack_count, total, owner = _HEADER.unpack_from(data)
     if magic != _MAGIC:
         raise IndexDamagedError(name=name, what="it does not begin like an index")
-    supported, record = _form(sealer)
+    supported, record = _version_and_record(sealer)
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
     if owner.hex() != sealer.repository_id:
@@ -134,13 +134,13 @@ def decode_index(data: Bytes, name: str, sealer: Sealer) -> list[IndexedPack]:
     return packs
 
 
-def _form(sealer: Sealer) -> tuple[int, np.dtype[np.void]]:
+def _version_and_record(sealer: RepositoryCipher) -> tuple[int, np.dtype[np.void]]:
     """Version, and the record of a pack."""
     return (ENCRYPTED_VERSION, _ENCRYPTED_PACK) if sealer.encrypts else (VERSION, _PACK)
 
 
 @dataclass(frozen=True)
-class Locations:
+class ChunkLocations:
     """Where chunks are stored; arrays of equal length, one row per chunk asked for."""
 
     pack: NDArray[np.uint32]
@@ -188,21 +188,21 @@ class ChunkIndex:
 
         counts = np.array([len(pack.entries) for pack in ordered], dtype=np.int64)
         words = [pack.entries["id"] for pack in ordered]
-        head = _joined([part[:, 0] for part in words], np.uint64)
+        head = _concatenate([part[:, 0] for part in words], np.uint64)
         order = np.argsort(head, kind="stable")
         self._head = head[order]
         self._tail = np.empty((len(order), 3), dtype=np.uint64)
         for column in range(3):
-            self._tail[:, column] = _joined([part[:, column + 1] for part in words], np.uint64)[order]
-        _check_spread(self._head, self._tail)
+            self._tail[:, column] = _concatenate([part[:, column + 1] for part in words], np.uint64)[order]
+        _check_collisions(self._head, self._tail)
         self._pack = np.repeat(np.arange(len(ordered), dtype=np.uint32), counts)[order]
-        self._offset = _joined([pack.entries["offset"] for pack in ordered], np.uint32)[order]
-        self._stored = _joined([pack.entries["stored"] for pack in ordered], np.uint32)[order]
-        self._raw = _joined([pack.entries["raw"] for pack in ordered], np.uint32)[order]
-        self._codec = _joined([pack.entries["codec"] for pack in ordered], np.uint8)[order]
+        self._offset = _concatenate([pack.entries["offset"] for pack in ordered], np.uint32)[order]
+        self._stored = _concatenate([pack.entries["stored"] for pack in ordered], np.uint32)[order]
+        self._raw = _concatenate([pack.entries["raw"] for pack in ordered], np.uint32)[order]
+        self._codec = _concatenate([pack.entries["codec"] for pack in ordered], np.uint8)[order]
 
     @property
-    def sound_packs(self) -> tuple[str, ...]:
+    def live_packs(self) -> tuple[str, ...]:
         """Digests of the packs on which a new snapshot may rely."""
         return self.packs[: self._first_unsound]
 
@@ -246,9 +246,9 @@ class ChunkIndex:
             present[present] = self._pack[rows[present]] < self._first_unsound
         return present
 
-    def locations(self, rows: NDArray[np.int64]) -> Locations:
+    def locations(self, rows: NDArray[np.int64]) -> ChunkLocations:
         """What `find` found; no row may be -1."""
-        return Locations(
+        return ChunkLocations(
             pack=self._pack[rows],
             offset=self._offset[rows],
             stored=self._stored[rows],
@@ -260,7 +260,7 @@ class ChunkIndex:
         """The ids of the chunks in these rows."""
         return np.column_stack([self._head[rows], self._tail[rows]])
 
-    def indexed(self, packs: Sequence[int]) -> list[IndexedPack]:
+    def indexed_packs(self, packs: Sequence[int]) -> list[IndexedPack]:
         """Some rows of `packs`, as they were given."""
         rows = np.flatnonzero(np.isin(self._pack, packs))
         rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
@@ -289,12 +289,12 @@ class ChunkIndex:
         """Whether row `pack` of `packs` was given as lost."""
         return pack >= self._first_lost
 
-    def is_sound(self, pack: int) -> bool:
+    def is_live(self, pack: int) -> bool:
         """Whether row `pack` of `packs` is neither condemned nor lost."""
         return pack < self._first_unsound
 
 
-def _joined(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]:
+def _concatenate(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]:
     """The parts as one array of `dtype`."""
     joined = np.empty(sum(map(len, parts)), dtype=dtype)
     if parts:
@@ -302,9 +302,9 @@ def _joined(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]
     return joined
 
 
-def _check_spread(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
+def _check_collisions(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
     """Copies of one chunk are not collisions: hundreds of jobs whose first takes run at once each store their
     common chunks."""
     same = np.flatnonzero(head[1:] == head[:-1])
-    if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_TWINS:
+    if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_PREFIX_COLLISIONS:
         raise IndexDamagedError(name="of the repository", what="it holds ids that can't be hashes")

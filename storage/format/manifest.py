@@ -19,12 +19,12 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
-from cw_snapshot.storage.documents import Fields, canonical, parse_object
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.documents import JsonFields, canonical, parse_object
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, ManifestDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES, Ids, ids_from_bytes
 from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE
-from cw_snapshot.storage.format.codec import unzstd
+from cw_snapshot.storage.format.codec import decompress_exact
 from cw_snapshot.storage.pages import ADDRESS_LIMIT, PAGE_SIZE, Bytes
 
 VERSION = 1
@@ -58,7 +58,7 @@ _MAX_NAME = 1024
 
 
 @dataclass(frozen=True)
-class Stream:
+class ManifestStream:
     """One stream of a manifest."""
 
     name: str
@@ -72,7 +72,7 @@ class Stream:
 class Manifest:
     metadata: Mapping[str, Any]
     """Caller data; opaque here."""
-    streams: Mapping[str, Stream]
+    streams: Mapping[str, ManifestStream]
     """By name, in the order they were stored."""
     chunks: Ids
     """The distinct chunks of all streams."""
@@ -116,7 +116,7 @@ def join_zero_extents(extents: Extents) -> Extents:
     return result
 
 
-def encode_manifest(manifest: Manifest, sealer: Sealer) -> Bytes:
+def encode_manifest(manifest: Manifest, sealer: RepositoryCipher) -> Bytes:
     """The bytes of the manifest object.
 
     :raises ValueError: the metadata is not JSON, or the manifest is larger than a reader accepts.
@@ -143,7 +143,7 @@ def encode_manifest(manifest: Manifest, sealer: Sealer) -> Bytes:
         ]
     )
     packed = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(payload)
-    if len(payload) > _most_payload(len(packed)):
+    if len(payload) > _max_payload(len(packed)):
         packed = zstandard.ZstdCompressor(compression_params=_SHORTEST_WINDOW).compress(payload)
     for size, limit in (
         (len(header), MAX_HEADER_SIZE),
@@ -153,10 +153,10 @@ def encode_manifest(manifest: Manifest, sealer: Sealer) -> Bytes:
         if size > limit:
             raise ValueError(f"the manifest, or a part of it, would have {size} bytes; {limit} are allowed")
     # The mark makes the name unique, as for a pack.
-    return sealer.seal(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
+    return sealer.encrypt(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
 
 
-def decode_manifest(data: Bytes, name: str, sealer: Sealer) -> Manifest:
+def decode_manifest(data: Bytes, name: str, sealer: RepositoryCipher) -> Manifest:
     """Parse the manifest object `name`.
 
     Sizes are compared before anything is allocated: at most what an object of this size can justify
@@ -166,9 +166,9 @@ def decode_manifest(data: Bytes, name: str, sealer: Sealer) -> Manifest:
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        payload = _decompress(memoryview(sealer.open(data, _KIND)), name)
+        payload = _decompress(memoryview(sealer.decrypt(data, _KIND)), name)
         header, chunks, extents = _split(payload)
-        fields = Fields(header)
+        fields = JsonFields(header)
         schema = fields.text("schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
@@ -176,13 +176,13 @@ def decode_manifest(data: Bytes, name: str, sealer: Sealer) -> Manifest:
         if owner != sealer.repository_id:
             raise ForeignObjectError(name=name, found=owner[:80], expected=sealer.repository_id)
         _check_extents(extents, len(chunks))
-        streams = _streams(fields.sequence("streams"), extents)
+        streams = _parse_streams(fields.sequence("streams"), extents)
         return Manifest(metadata=fields.mapping("metadata"), streams=streams, chunks=chunks)
     except ValueError as error:
         raise ManifestDamagedError(name=name, what=str(error)) from error
 
 
-def _most_payload(packed: int) -> int:
+def _max_payload(packed: int) -> int:
     """Bytes that a zstd frame of `packed` bytes may decompress to."""
     return PAYLOAD_ALLOWANCE + MAX_RATIO * packed
 
@@ -195,10 +195,10 @@ def _decompress(data: memoryview, name: str) -> bytes:
         raise ValueError("it does not begin like a manifest")
     if version != VERSION:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {VERSION}")
-    most = min(MAX_PAYLOAD_SIZE, _most_payload(len(data) - _HEADER.size))
+    most = min(MAX_PAYLOAD_SIZE, _max_payload(len(data) - _HEADER.size))
     if not _COUNTS.size <= size <= most:
         raise ValueError(f"it claims to decompress to {size} bytes; {most} are allowed")
-    return unzstd(zstandard.ZstdDecompressor(), data[_HEADER.size :], size)
+    return decompress_exact(zstandard.ZstdDecompressor(), data[_HEADER.size :], size)
 
 
 def _split(payload: bytes) -> tuple[dict[str, Any], Ids, Extents]:
@@ -233,11 +233,11 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
         raise ValueError("two extents disagree about the length of a chunk")
 
 
-def _streams(table: Sequence[Any], extents: Extents) -> dict[str, Stream]:
-    streams: dict[str, Stream] = {}
+def _parse_streams(table: Sequence[Any], extents: Extents) -> dict[str, ManifestStream]:
+    streams: dict[str, ManifestStream] = {}
     at = 0
     for row in table:
-        fields = Fields(row, "a stream")
+        fields = JsonFields(row, "a stream")
         name, size = fields.text("name"), fields.optional_number("size")
         first, count = fields.number("first"), fields.number("count")
         check_stream_name(name)
@@ -248,7 +248,7 @@ def _streams(table: Sequence[Any], extents: Extents) -> dict[str, Stream]:
         own = extents[first : first + count]
         at += count
         _check_order(own, name, size)
-        streams[name] = Stream(name=name, size=size, extents=own)
+        streams[name] = ManifestStream(name=name, size=size, extents=own)
     if at != len(extents):
         raise ValueError("some extents belong to no stream")
     return streams

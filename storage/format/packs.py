@@ -20,7 +20,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.encryption.cipher import SALT_SIZE, TAG_SIZE, PackSealer, Sealer
+from cw_snapshot.storage.encryption.cipher import SALT_SIZE, TAG_SIZE, PackCipher, RepositoryCipher
 from cw_snapshot.storage.errors import (
     IntegrityError,
     ObjectTooShortError,
@@ -104,7 +104,7 @@ def pack_capacity(target: int, max_chunk: int, max_entries: int) -> int:
 class PackBuilder:
     """Builds one pack in a buffer of `pack_capacity` bytes. Only `fill` is thread-safe."""
 
-    def __init__(self, buffer: memoryview, sealer: PackSealer, *, target: int, max_entries: int) -> None:
+    def __init__(self, buffer: memoryview, sealer: PackCipher, *, target: int, max_entries: int) -> None:
         self._buffer = buffer
         self._sealer = sealer
         self._target = target
@@ -144,9 +144,9 @@ class PackBuilder:
 
     def fill(self, at: int, frame: Frame) -> None:
         """Seal a frame into its room. Several threads may do that at the same time, in any order."""
-        self._sealer.seal(frame.data, at, self._buffer[at : at + len(frame.data) + self._sealer.overhead])
+        self._sealer.encrypt(frame.data, at, self._buffer[at : at + len(frame.data) + self._sealer.overhead])
 
-    def seal(self) -> tuple[str, memoryview]:
+    def finish(self) -> tuple[str, memoryview]:
         """Write footer and trailer. Returns the pack's digest and a view of the whole pack. Call it once,
         after all frames are filled.
 
@@ -155,7 +155,7 @@ class PackBuilder:
         """
         end = self._fill + len(self._footer) + self._sealer.overhead
         footer = self._buffer[self._fill : end]
-        self._sealer.seal(self._footer, self._fill, footer)
+        self._sealer.encrypt(self._footer, self._fill, footer)
         count = len(self._footer) // ENTRY_SIZE
         _TRAILER.pack_into(self._buffer, end, self._fill, count, 0, blake3(footer).digest(), _END_MAGIC)
         pack = self._buffer[: end + TRAILER_SIZE]
@@ -164,7 +164,7 @@ class PackBuilder:
 
 
 def read_footer(
-    backend: Backend, name: str, size: int, sealer: Sealer, *, tail_guess: int = 64 << 10
+    backend: Backend, name: str, size: int, sealer: RepositoryCipher, *, tail_guess: int = 64 << 10
 ) -> Footer:
     """The footer of the pack `name` of `size` bytes, from two or three small reads.
 
@@ -185,7 +185,7 @@ def read_footer(
     return parse_footer(tail[-TRAILER_SIZE - footer_size :], name, own)
 
 
-def _read_header(backend: Backend, name: str, sealer: Sealer) -> PackSealer:
+def _read_header(backend: Backend, name: str, sealer: RepositoryCipher) -> PackCipher:
     """The pack's sealer. Raises unless the header is valid for this repository."""
     magic, version, _ = _HEADER.unpack(backend.get_range(name, 0, HEADER_SIZE))
     if magic != _MAGIC:
@@ -193,10 +193,10 @@ def _read_header(backend: Backend, name: str, sealer: Sealer) -> PackSealer:
     supported = ENCRYPTED_VERSION if sealer.encrypts else VERSION
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    return sealer.pack(bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if sealer.encrypts else b"")
+    return sealer.for_pack(bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if sealer.encrypts else b"")
 
 
-def parse_trailer(data: Bytes, name: str, size: int, sealer: PackSealer) -> int:
+def parse_trailer(data: Bytes, name: str, size: int, sealer: PackCipher) -> int:
     """The footer's size in bytes, from the last `TRAILER_SIZE` bytes of a pack of `size` bytes."""
     footer_at, count, _, _, magic = _TRAILER.unpack(data)
     if magic != _END_MAGIC:
@@ -207,14 +207,14 @@ def parse_trailer(data: Bytes, name: str, size: int, sealer: PackSealer) -> int:
     return footer_size
 
 
-def parse_footer(data: memoryview, name: str, sealer: PackSealer) -> Footer:
+def parse_footer(data: memoryview, name: str, sealer: PackCipher) -> Footer:
     """The footer in `data`, which is exactly the footer and the trailer of a pack."""
     footer_at, _, _, checksum, _ = _TRAILER.unpack(data[-TRAILER_SIZE:])
     footer = data[:-TRAILER_SIZE]
     if blake3(footer).digest() != checksum:
         raise PackDamagedError(name=name, what="its footer does not match its checksum")
     try:
-        entries = np.frombuffer(sealer.open(footer, footer_at), dtype=ENTRY)
+        entries = np.frombuffer(sealer.decrypt(footer, footer_at), dtype=ENTRY)
     except ValueError as error:
         raise PackDamagedError(name=name, what=f"its footer can't be opened: {error}") from error
     found = Footer(entries, sealer.salt)

@@ -18,11 +18,11 @@ from cw_snapshot.storage.catalog.trash import may_delete
 from cw_snapshot.storage.errors import ObjectMissingError, StoreNotPermittedError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
-SMALL = 4 << 20
+SMALL_INDEX_SIZE = 4 << 20
 """Size in bytes of an index object that is small enough to merge."""
-MOST_SMALL = 16
+MAX_SMALL_INDEXES = 16
 """Up to this many small ones are left alone."""
-MOST_ENTRIES = 500_000
+MAX_MERGED_ENTRIES = 500_000
 """Chunks in one merged index object: 28 MB."""
 
 
@@ -37,8 +37,8 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
     :param gone: digests of packs that no longer exist and that nothing needs.
     """
-    small = sum(found.size < SMALL for found in repository.backend.list(layout.INDEXES))
-    if (small <= MOST_SMALL and not gone) or not may_delete(repository.backend):
+    small = sum(found.size < SMALL_INDEX_SIZE for found in repository.backend.list(layout.INDEXES))
+    if (small <= MAX_SMALL_INDEXES and not gone) or not may_delete(repository.backend):
         return MergeResult()
     content: dict[str, list[str]] = {}
     sizes: dict[str, int] = {}
@@ -52,7 +52,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     rewritten = [
         digest
         for digest, packs in content.items()
-        if (small > MOST_SMALL and sizes[digest] < SMALL)
+        if (small > MAX_SMALL_INDEXES and sizes[digest] < SMALL_INDEX_SIZE)
         or any(pack in gone or times[pack] > 1 for pack in packs)
     ]
     written = _write(repository, rewritten, gone)
@@ -86,7 +86,7 @@ def _write(repository: Repository, digests: list[str], gone: Collection[str]) ->
             if pack.digest not in seen:
                 seen.add(pack.digest)
                 packs.append(pack)
-        if sum(len(pack.entries) for pack in packs) >= MOST_ENTRIES:
+        if sum(len(pack.entries) for pack in packs) >= MAX_MERGED_ENTRIES:
             flush()
     flush()
     return written

@@ -29,27 +29,27 @@ from cw_snapshot.storage.backends.backend import StoredObject
 from cw_snapshot.storage.catalog import pins, trash
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import RetentionPolicy, Verdict
+from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import (
     IntegrityError,
-    NoRoomToCondemnError,
+    NoRoomToPruneError,
     PruneRefusedError,
     StoreFullError,
     StoreNotPermittedError,
 )
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
-from cw_snapshot.storage.maintenance.prune_plan import PackFacts, PruneLimits, PrunePlan, Standing, plan_prune
-from cw_snapshot.storage.maintenance.prune_scan import View, look_around
+from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, scan_repository
 from cw_snapshot.storage.maintenance.repack import repack
-from cw_snapshot.storage.pipeline import Monitor, run_crew
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.write.writer import WriterSizes
 
 GRACE = timedelta(days=1)
 _DELETERS = 8
 """Threads that delete: most of the time they wait for the store."""
-_COPIED_AT_ONCE = 256
+_REPACK_BATCH = 256
 """Packs: up to 8 GiB."""
 
 
@@ -77,7 +77,7 @@ class PruneOptions:
 class PruneResult:
     """What was done, or with `dry_run` what would be."""
 
-    verdicts: list[Verdict] = field(default_factory=list)
+    verdicts: list[RetentionDecision] = field(default_factory=list)
     """The retention rules' verdicts, if there were rules."""
     removed: list[SnapshotRef] = field(default_factory=list)
     plan: PrunePlan = field(default_factory=PrunePlan)
@@ -118,10 +118,10 @@ def prune(
         raise UsageError(
             what=f"a grace under {shortest:.0f} s is safe only while nobody else uses the repository"
         )
-    return _Prune(repository, options, sizes, told).run()
+    return _PruneRun(repository, options, sizes, told).run()
 
 
-class _Prune:
+class _PruneRun:
     def __init__(
         self,
         repository: Repository,
@@ -142,46 +142,48 @@ class _Prune:
     def run(self) -> PruneResult:
         result, options = self._result, self._options
         try:
-            view = self._look(options.policy)
+            view = self._scan(options.policy)
         except PruneRefusedError:  # or another prune has moved it while we looked
-            view = self._look(options.policy)
+            view = self._scan(options.policy)
         result.verdicts = view.verdicts
-        result.plan = plan = plan_prune(self._facts(view), self._limits())
+        result.plan = plan = plan_prune(self._pack_infos(view), self._limits())
         if options.dry_run:
             result.removed = [verdict.ref for verdict in result.verdicts if not verdict.stays]
             result.deleted, result.deleted_bytes = _total(plan.delete)
-            result.condemned, result.condemned_bytes = _total([*plan.condemn, *_sound(plan.copy)])
+            result.condemned, result.condemned_bytes = _total([*plan.condemn, *_live(plan.copy)])
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
         if self._delete_snapshots():
             # Some snapshots remain after all, and so does their data: the next run checks again.
             view.needed |= view.leaving
             view.manifests |= view.leaving_manifests
-            result.plan = plan = plan_prune(self._facts(view), self._limits())
+            result.plan = plan = plan_prune(self._pack_infos(view), self._limits())
         if plan.delete:
             self._told(f"freeing {len(plan.delete)} packs")
         gone = self._delete_due(view, plan)
-        self._tidy(view)
+        self._delete_orphans(view)
         try:
-            self._condemn(plan.condemn, [] if options.at_once else self._stray_manifests(view))
+            self._mark_for_deletion(
+                plan.condemn, [] if options.at_once else self._unreferenced_manifests(view)
+            )
             # What they named is condemned again.
-            self._drop(entry.name for entry in view.entries if entry.damage)
-            self._copy(view, plan)
+            self._delete_if_permitted(entry.name for entry in view.entries if entry.damage)
+            self._repack(view, plan)
             if options.at_once and result.condemned:
-                gone |= self._free_copied()
+                gone |= self._delete_repacked()
             with suppress(StoreFullError):  # unmerged indexes work too
-                merge_indexes(self._repository, gone | _lost(view))
+                merge_indexes(self._repository, gone | _lost_packs(view))
         except StoreFullError as error:
             result.full = error
             if not (result.deleted or result.condemned or result.plan.waiting):  # else there will be room
                 told = [f"deleted: {ref.job}/{ref.snapshot}" for ref in result.removed]
-                raise NoRoomToCondemnError(**error.fields, evidence=[*error.evidence, *told]) from error
+                raise NoRoomToPruneError(**error.fields, evidence=[*error.evidence, *told]) from error
         return result
 
     # --- deciding ---------------------------------------------------------------------------
 
-    def _look(self, policy: RetentionPolicy) -> View:
-        view = look_around(
+    def _scan(self, policy: RetentionPolicy) -> RepositoryScan:
+        view = scan_repository(
             self._repository,
             policy,
             self._options.job,
@@ -211,17 +213,17 @@ class _Prune:
             at_once=self._options.at_once,
         )
 
-    def _facts(self, view: View) -> Iterable[PackFacts]:
-        standing = self._standing(view)
+    def _pack_infos(self, view: RepositoryScan) -> Iterable[PackInfo]:
+        standing = self._pack_states(view)
         rows = {digest: row for row, digest in enumerate(view.index.packs)}
         needed, stored = view.index.pack_bytes(view.needed), view.index.pack_bytes()
         for digest, found in view.packs.items():
             row = rows.get(digest)
-            yield PackFacts(
+            yield PackInfo(
                 digest=digest,
                 size=found.size,
                 age=max(0.0, view.now - found.modified),
-                standing=standing.get(digest, Standing.SOUND),
+                standing=standing.get(digest, PackState.SOUND),
                 stored=None if row is None else int(stored[row]),
                 needed=0 if row is None else int(needed[row]),
                 interim=digest in view.index.interim_packs,
@@ -233,11 +235,11 @@ class _Prune:
             return now >= min(entry.condemned, now) + grace
         return now >= entry.condemned + max(grace, entry.grace)
 
-    def _standing(self, view: View) -> dict[str, Standing]:
+    def _pack_states(self, view: RepositoryScan) -> dict[str, PackState]:
         """The standing of condemned packs. Those of an unreadable entry are condemned again."""
-        standing: dict[str, Standing] = {}
+        standing: dict[str, PackState] = {}
         for entry in sorted(view.entries, key=lambda entry: self._is_due(entry, view.now)):
-            kind = Standing.DUE if self._is_due(entry, view.now) else Standing.CONDEMNED
+            kind = PackState.DUE if self._is_due(entry, view.now) else PackState.CONDEMNED
             standing.update(dict.fromkeys(entry.packs, kind))
         return standing
 
@@ -256,7 +258,7 @@ class _Prune:
                     record["outcome"] = "retained"
         return len(self._result.removed) < len(going)
 
-    def _delete_due(self, view: View, plan: PrunePlan) -> set[str]:
+    def _delete_due(self, view: RepositoryScan, plan: PrunePlan) -> set[str]:
         """Delete packs and manifests that are due, then the emptied entries.
 
         Returns the digests of the packs that are gone.
@@ -265,19 +267,19 @@ class _Prune:
         due = [entry for entry in view.entries if entry.damage is None and self._is_due(entry, view.now)]
         manifests = frozenset[str]().union(*(entry.manifests for entry in due)) - view.manifests
         if self._options.at_once:
-            manifests |= set(self._stray_manifests(view))
+            manifests |= set(self._unreferenced_manifests(view))
         packs = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
         holders = {
-            pack.digest for pack in self._facts(view) if pack.needed and pack.standing is Standing.SOUND
+            pack.digest for pack in self._pack_infos(view) if pack.needed and pack.standing is PackState.SOUND
         }
         gone: set[str] = set()
 
         def delete(name: str) -> None:
-            if self._still_held(view, holders) and self._delete(name) and name in packs:
+            if self._deletion_is_still_safe(view, holders) and self._delete(name) and name in packs:
                 gone.add(packs[name])
 
         names = [*packs, *map(layout.manifest_name, manifests)]
-        run_crew(Monitor(), names, lambda: delete, name="cw-delete", threads=_DELETERS)
+        run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=_DELETERS)
         count, size = _total(pack for pack in plan.delete if pack.digest in gone)
         result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
         if not result.interrupted and not result.retained:
@@ -287,16 +289,16 @@ class _Prune:
                     self._delete(entry.name)
         return gone
 
-    def _free_copied(self) -> set[str]:
+    def _delete_repacked(self) -> set[str]:
         """Delete what was copied a moment ago, if a second check finds the copies; returns the digests."""
-        view = self._look(RetentionPolicy())
-        plan = plan_prune(self._facts(view), self._limits())
+        view = self._scan(RetentionPolicy())
+        plan = plan_prune(self._pack_infos(view), self._limits())
         gone = self._delete_due(view, plan)
         left = [pack for pack in plan.delete if pack.digest not in gone]
         self._result.condemned, self._result.condemned_bytes = _total(left)
         return gone
 
-    def _still_held(self, view: View, holders: Set[str]) -> bool:
+    def _deletion_is_still_safe(self, view: RepositoryScan, holders: Set[str]) -> bool:
         """Whether what we delete is still unneeded: the packs that hold other copies are not condemned.
 
         Only another prune can have done that, and what it condemned stays for the shortest grace: so it is
@@ -322,10 +324,10 @@ class _Prune:
 
     # --- condemning -------------------------------------------------------------------------
 
-    def _copy(self, view: View, plan: PrunePlan) -> None:
+    def _repack(self, view: RepositoryScan, plan: PrunePlan) -> None:
         """Copy the needed chunks and condemn their old packs. Works in batches, so a kill wastes little."""
-        for at in range(0, len(plan.copy), _COPIED_AT_ONCE):
-            part = plan.copy[at : at + _COPIED_AT_ONCE]
+        for at in range(0, len(plan.copy), _REPACK_BATCH):
+            part = plan.copy[at : at + _REPACK_BATCH]
             self._told(f"copying what is needed out of {len(plan.copy) - at} packs")
             copied = repack(
                 self._repository,
@@ -337,51 +339,55 @@ class _Prune:
             )
             self._result.copied_bytes += copied.stored_bytes
             self._result.problems += copied.problems
-            self._condemn([pack for pack in _sound(part) if pack.digest in copied.packs])
+            self._mark_for_deletion([pack for pack in _live(part) if pack.digest in copied.packs])
 
-    def _condemn(self, packs: Sequence[PackFacts], manifests: Sequence[str] = ()) -> None:
+    def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
         digests = [pack.digest for pack in packs]
-        done = trash.condemn(self._backend, self._repository.sealer, self._options.grace, digests, manifests)
+        done = trash.mark_for_deletion(
+            self._backend, self._repository.sealer, self._options.grace, digests, manifests
+        )
         count, size = _total(packs[:done])
         self._result.condemned += count
         self._result.condemned_bytes += size
 
-    def _stray_manifests(self, view: View) -> list[str]:
+    def _unreferenced_manifests(self, view: RepositoryScan) -> list[str]:
         """Digests of manifests that no commit names, and no trash entry yet."""
         known = frozenset[str]().union(*(entry.manifests for entry in view.entries)) | view.manifests
-        digests = (layout.digest_of(found.name) for found in self._old(view, layout.MANIFESTS))
+        digests = (layout.digest_of(found.name) for found in self._older_than_grace(view, layout.MANIFESTS))
         return [digest for digest in digests if digest is not None and digest not in known]
 
-    def _tidy(self, view: View) -> None:
+    def _delete_orphans(self, view: RepositoryScan) -> None:
         """Delete orphaned objects."""
-        strays = [probe.name for probe in self._old(view, layout.PROBES)]
+        strays = [probe.name for probe in self._older_than_grace(view, layout.PROBES)]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
         noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
-        self._drop(strays + [name for ref, name in noted if self._backend.head(ref.name) is None])
+        self._delete_if_permitted(
+            strays + [name for ref, name in noted if self._backend.head(ref.name) is None]
+        )
 
-    def _drop(self, names: Iterable[str]) -> None:
+    def _delete_if_permitted(self, names: Iterable[str]) -> None:
         """Delete small objects; one that is retained does no harm."""
         for name in names:
             with suppress(StoreNotPermittedError):
                 self._backend.delete(name)
 
-    def _old(self, view: View, prefix: str) -> list[StoredObject]:
+    def _older_than_grace(self, view: RepositoryScan, prefix: str) -> list[StoredObject]:
         """Objects that are older than the grace: no take that still runs has made them."""
         limit = view.now - self._options.grace.total_seconds()
         return [found for found in self._backend.list(prefix) if found.modified <= limit]
 
 
-def _lost(view: View) -> set[str]:
+def _lost_packs(view: RepositoryScan) -> set[str]:
     """Digests of the packs that are indexed, and gone."""
     rows = enumerate(view.index.packs)
     return {digest for row, digest in rows if view.index.is_lost(row) and digest not in view.packs}
 
 
-def _sound(packs: Iterable[PackFacts]) -> list[PackFacts]:
-    return [pack for pack in packs if pack.standing is Standing.SOUND]
+def _live(packs: Iterable[PackInfo]) -> list[PackInfo]:
+    return [pack for pack in packs if pack.standing is PackState.SOUND]
 
 
-def _total(packs: Iterable[PackFacts]) -> tuple[int, int]:
+def _total(packs: Iterable[PackInfo]) -> tuple[int, int]:
     """Number and bytes."""
     packs = list(packs)
     return len(packs), sum(pack.size for pack in packs)

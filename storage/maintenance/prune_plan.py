@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 
-class Standing(Enum):
+class PackState(Enum):
     """Whether a pack was condemned, and whether it may be deleted."""
 
     SOUND = "sound"
@@ -23,7 +23,7 @@ class Standing(Enum):
 
 
 @dataclass(frozen=True)
-class PackFacts:
+class PackInfo:
     """One existing pack."""
 
     digest: str
@@ -31,7 +31,7 @@ class PackFacts:
     """Bytes of the object."""
     age: float
     """Seconds since it was stored, by the store's clock."""
-    standing: Standing
+    standing: PackState
     stored: int | None
     """Bytes of all its chunks, or None if no index names it: its take still runs, or has died."""
     needed: int
@@ -57,25 +57,25 @@ class PruneLimits:
 class PrunePlan:
     """Packs by what happens to them."""
 
-    delete: list[PackFacts] = field(default_factory=list)
-    condemn: list[PackFacts] = field(default_factory=list)
-    copy: list[PackFacts] = field(default_factory=list)
+    delete: list[PackInfo] = field(default_factory=list)
+    condemn: list[PackInfo] = field(default_factory=list)
+    copy: list[PackInfo] = field(default_factory=list)
     """Their needed chunks are copied. The sound ones are then condemned."""
-    waiting: list[PackFacts] = field(default_factory=list)
+    waiting: list[PackInfo] = field(default_factory=list)
     """Condemned before, and their grace is not over."""
     fresh_bytes: int = 0
     """Size of chunks that no snapshot needs, in packs so new that a take may still rely on them."""
 
 
-def plan_prune(packs: Iterable[PackFacts], limits: PruneLimits) -> PrunePlan:
+def plan_prune(packs: Iterable[PackInfo], limits: PruneLimits) -> PrunePlan:
     """Decide for each pack; those in no list stay as they are."""
     plan = PrunePlan()
     for pack in packs:
         unfinished = pack.stored is None or pack.interim
-        if pack.standing is not Standing.SOUND:
+        if pack.standing is not PackState.SOUND:
             if pack.needed:
                 plan.copy.append(pack)
-            elif pack.standing is Standing.DUE:
+            elif pack.standing is PackState.DUE:
                 plan.delete.append(pack)
             else:
                 plan.waiting.append(pack)

@@ -12,17 +12,17 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import StoredObject
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import RetentionPolicy, Verdict, judge
-from cw_snapshot.storage.catalog.retention_candidates import candidates
+from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy, apply_retention
+from cw_snapshot.storage.catalog.retention_candidates import load_candidates
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import IntegrityError, PruneRefusedError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.maintenance.usage import Flags, SnapshotUsage, survey
+from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
 
 
 @dataclass
-class View:
+class RepositoryScan:
     """The repository as it was at one instant, or a little later."""
 
     looked: float
@@ -30,14 +30,14 @@ class View:
     now: float
     """The same by the store's clock."""
     entries: list[TrashEntry]
-    verdicts: list[Verdict]
+    verdicts: list[RetentionDecision]
     """The retention rules' verdicts, if there are rules."""
     packs: dict[str, StoredObject]
     """By digest."""
     index: ChunkIndex
-    needed: Flags
+    needed: ChunkMask
     """Index rows that the kept snapshots need."""
-    leaving: Flags
+    leaving: ChunkMask
     """Index rows that the expired snapshots need."""
     manifests: set[str]
     """Digests that the kept commits name."""
@@ -45,7 +45,7 @@ class View:
     """Digests that the expired commits name."""
 
 
-def look_around(
+def scan_repository(
     repository: Repository,
     policy: RetentionPolicy,
     job: str | None,
@@ -53,7 +53,7 @@ def look_around(
     threads: int,
     told: Callable[[str], None],
     clock: Callable[[], float],
-) -> View:
+) -> RepositoryScan:
     """Read trash, commits, manifests and indexes, and list the packs.
 
     The order matters. Anything due at `now` was condemned so long ago that every take that relied on it has
@@ -67,7 +67,7 @@ def look_around(
     now = clock()
     entries = trash.read_trash(repository.backend, repository.sealer)
     refs = repository.list_snapshots()
-    verdicts = _judge(repository, [ref for ref in refs if job in (None, ref.job)], policy)
+    verdicts = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
     going = {verdict.ref for verdict in verdicts if not verdict.stays}
     packs = {
         digest: found
@@ -94,17 +94,21 @@ def look_around(
             needed[usage.chunks] = True
             problems.extend(usage.problems)
 
-    survey(repository, refs, index, add, threads=threads)
+    scan_usage(repository, refs, index, add, threads=threads)
     if problems:
         raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
-    return View(looked, now, entries, verdicts, packs, index, needed, leaving, manifests, leaving_manifests)
+    return RepositoryScan(
+        looked, now, entries, verdicts, packs, index, needed, leaving, manifests, leaving_manifests
+    )
 
 
-def _judge(repository: Repository, refs: Sequence[SnapshotRef], policy: RetentionPolicy) -> list[Verdict]:
+def _retention_decisions(
+    repository: Repository, refs: Sequence[SnapshotRef], policy: RetentionPolicy
+) -> list[RetentionDecision]:
     if policy.empty:
         return []
 
     def refuse(error: IntegrityError) -> None:
         raise PruneRefusedError(count=1, evidence=[error.message]) from error
 
-    return judge(candidates(repository, refs, refuse), policy, datetime.now(UTC))
+    return apply_retention(load_candidates(repository, refs, refuse), policy, datetime.now(UTC))

@@ -14,16 +14,16 @@ from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.codec import Compressor
 from cw_snapshot.storage.format.index import ChunkIndex, encode_index
 from cw_snapshot.storage.format.packs import Frame, pack_capacity
-from cw_snapshot.storage.maintenance.usage import Flags
-from cw_snapshot.storage.pipeline import Monitor, Pool, run_crew
-from cw_snapshot.storage.read.fetch import Fetcher
-from cw_snapshot.storage.read.read_plan import Read, ReadLimits, chunk_table, plan_reads
-from cw_snapshot.storage.write.pack_uploader import LanePacks
+from cw_snapshot.storage.maintenance.usage import ChunkMask
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, run_workers
+from cw_snapshot.storage.read.fetch import ChunkFetcher
+from cw_snapshot.storage.read.read_plan import PackRead, ReadLimits, chunk_table, plan_reads
+from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.storage.write.writer import WriterSizes
 
 
 @dataclass(frozen=True)
-class Repacked:
+class RepackResult:
     """What was copied."""
 
     packs: frozenset[str]
@@ -37,35 +37,35 @@ class Repacked:
 def repack(
     repository: Repository,
     index: ChunkIndex,
-    needed: Flags,
+    needed: ChunkMask,
     packs: Sequence[str],
     *,
     threads: int,
     sizes: WriterSizes | None = None,
-) -> Repacked:
+) -> RepackResult:
     """Copy the `needed` chunks of `packs`, in their order, into new packs, and index these.
 
     Every chunk is verified on its way.
     """
     if not packs:
-        return Repacked(frozenset(), 0, ())
+        return RepackResult(frozenset(), 0, ())
     sizes = sizes or WriterSizes()
     rows = np.flatnonzero(needed)
     wanted = np.isin(np.array(index.packs), np.array(packs))
     rows = rows[wanted[index.locations(rows).pack]]
     table = chunk_table(index.ids(rows), np.arange(len(rows)), rows, index)
-    reads: dict[int, list[Read]] = {}
+    reads: dict[int, list[PackRead]] = {}
     for read in plan_reads(table, ReadLimits()):
         reads.setdefault(read.pack, []).append(read)
 
-    monitor = Monitor()
-    backend = repository.backend.abandoned_when(monitor.failed)
+    monitor = PipelineMonitor()
+    backend = repository.backend.with_cancellation(monitor.failed)
     longest = int(table.raw.max(initial=0))  # not the chunker's: another client may have made longer ones
     capacity = pack_capacity(sizes.pack_target, longest, sizes.pack_entries)
-    lanes = LanePacks(
+    lanes = PackUploader(
         monitor,
         backend,
-        Pool(monitor, lambda: np.empty(capacity, np.uint8), threads + sizes.uploaders),
+        BufferPool(monitor, lambda: np.empty(capacity, np.uint8), threads + sizes.uploaders),
         repository.sealer,
         target=sizes.pack_target,
         max_entries=sizes.pack_entries,
@@ -75,7 +75,7 @@ def repack(
     problems: list[IntegrityError] = []
 
     def worker() -> Callable[[int], None]:
-        fetcher = Fetcher(backend, index, table, repository.config.key, repository.sealer)
+        fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.sealer)
         compressor = Compressor()
 
         def copy(pack: int) -> None:
@@ -94,7 +94,7 @@ def repack(
         return copy
 
     try:
-        run_crew(monitor, list(reads), worker, name="cw-repack", threads=threads)
+        run_workers(monitor, list(reads), worker, name="cw-repack", threads=threads)
         made = lanes.finish()
     finally:
         monitor.fail(RuntimeError("the copying is over"), reported=True)  # ends the uploaders if they run
@@ -102,4 +102,4 @@ def repack(
     if made:
         data = encode_index(made, repository.sealer)
         repository.backend.put(layout.index_name(layout.content_digest(data)), data)
-    return Repacked(frozenset(copied), sum(pack.size for pack in made), tuple(problems))
+    return RepackResult(frozenset(copied), sum(pack.size for pack in made), tuple(problems))

@@ -10,11 +10,11 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.storage.maintenance.usage import Flags, SnapshotUsage, survey
+from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
 
 
 @dataclass(frozen=True)
-class Usage:
+class SpaceUsage:
     """Sizes of some snapshots, in bytes. Each one is a part of the one before."""
 
     snapshots: int = 0
@@ -32,8 +32,8 @@ class Usage:
 
 @dataclass(frozen=True)
 class RepositoryStats:
-    total: Usage
-    jobs: dict[str, Usage]
+    total: SpaceUsage
+    jobs: dict[str, SpaceUsage]
     """Data shared by several jobs counts for each."""
     object_bytes: int
     """Everything in the store."""
@@ -43,20 +43,20 @@ class RepositoryStats:
     """What could not be read, and is not in the numbers."""
 
 
-def measure(repository: Repository, *, threads: int) -> RepositoryStats:
+def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
     """Read all manifests and add up."""
     refs = repository.list_snapshots()  # before the index, which has all that they need
     problems: list[IntegrityError] = []
     index = repository.load_index(problems.append)
-    jobs: dict[str, Usage] = {}
-    needed: dict[str, Flags] = {}
+    jobs: dict[str, SpaceUsage] = {}
+    needed: dict[str, ChunkMask] = {}
 
     def add(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
         if isinstance(usage, IntegrityError):
             problems.append(usage)
             return
         problems.extend(usage.problems)
-        before = jobs.get(ref.job, Usage())
+        before = jobs.get(ref.job, SpaceUsage())
         jobs[ref.job] = replace(
             before,
             snapshots=before.snapshots + 1,
@@ -66,7 +66,7 @@ def measure(repository: Repository, *, threads: int) -> RepositoryStats:
         )
         needed[ref.job] = needed[ref.job] | usage.chunks if ref.job in needed else usage.chunks
 
-    survey(repository, refs, index, add, threads=threads)
+    scan_usage(repository, refs, index, add, threads=threads)
     everything = np.zeros(len(index), dtype=np.bool_)
     for job, chunks in needed.items():
         everything |= chunks
@@ -80,7 +80,7 @@ def measure(repository: Repository, *, threads: int) -> RepositoryStats:
         if found.name.startswith(layout.PACKS):
             garbage += unneeded.get(layout.digest_of(found.name) or "", found.size)
     return RepositoryStats(
-        total=Usage(
+        total=SpaceUsage(
             snapshots=sum(usage.snapshots for usage in jobs.values()),
             raw_bytes=sum(usage.raw_bytes for usage in jobs.values()),
             data_bytes=sum(usage.data_bytes for usage in jobs.values()),

@@ -21,10 +21,10 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ZERO, Manifest
 from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.pipeline import Monitor, run_crew
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.read.reader import load_manifest
 
-Flags = NDArray[np.bool_]
+ChunkMask = NDArray[np.bool_]
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class SnapshotUsage:
     """What one snapshot needs, and what it is made of."""
 
     commit: Commit
-    chunks: Flags
+    chunks: ChunkMask
     """One flag for each row of the index."""
     raw_bytes: int
     """All pages that the job had, ZERO ones included."""
@@ -41,7 +41,7 @@ class SnapshotUsage:
     """Its damaged or missing parts, which the numbers exclude."""
 
 
-def survey(
+def scan_usage(
     repository: Repository,
     refs: Sequence[SnapshotRef],
     index: ChunkIndex,
@@ -69,7 +69,7 @@ def survey(
         with lock:
             each(ref, found)
 
-    run_crew(Monitor(), refs, lambda: look, name="cw-survey", threads=threads)
+    run_workers(PipelineMonitor(), refs, lambda: look, name="cw-survey", threads=threads)
 
 
 def _usage(repository: Repository, commit: Commit, index: ChunkIndex) -> SnapshotUsage:
@@ -95,7 +95,7 @@ def _usage(repository: Repository, commit: Commit, index: ChunkIndex) -> Snapsho
         counts = _page_counts(manifest)
         pages, zero = pages + counts[0], zero + counts[1]
     problems += [
-        repository.explain_lost(index.packs[pack], index.pack_sizes[pack])
+        repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack])
         for pack in np.flatnonzero(index.pack_bytes(chunks)).tolist()
         if index.is_lost(pack)
     ]

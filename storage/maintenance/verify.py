@@ -34,22 +34,22 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import Manifest
 from cw_snapshot.storage.format.packs import Entries, read_footer
-from cw_snapshot.storage.pipeline import Monitor, run_crew
-from cw_snapshot.storage.read.fetch import Fetcher
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
+from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import (
     ChunkTable,
-    Read,
+    PackRead,
     ReadLimits,
     chunk_table,
     find_wrong_length,
     plan_reads,
     select_rows,
 )
-from cw_snapshot.storage.read.reader import Meter, Progress, load_manifest
+from cw_snapshot.storage.read.reader import ProgressCallback, ProgressCounter, load_manifest
 
 T = TypeVar("T")
 
-_PERHAPS_WHOLE = (UnsupportedFormatError, ForeignObjectError, ObjectUnreadableError, ChunkMissingError)
+_MAYBE_REPAIRABLE = (UnsupportedFormatError, ForeignObjectError, ObjectUnreadableError, ChunkMissingError)
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class VerifyResult:
     @property
     def harmed(self) -> bool:
         """Whether a full restore is impossible. Damaged index objects alone do not prevent one."""
-        return not all(map(_of_index, self.harm))
+        return not all(map(_concerns_index, self.harm))
 
     @property
     def lost(self) -> bool:
@@ -87,7 +87,7 @@ class VerifyResult:
         return any(map(is_loss, self.harm))
 
 
-def _of_index(problem: IntegrityError) -> bool:
+def _concerns_index(problem: IntegrityError) -> bool:
     return str(problem.fields.get("name")).startswith(layout.INDEXES)
 
 
@@ -96,7 +96,7 @@ def is_loss(problem: IntegrityError) -> bool:
     recover the others."""
     if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
         return True
-    return not (_of_index(problem) or isinstance(problem, _PERHAPS_WHOLE))
+    return not (_concerns_index(problem) or isinstance(problem, _MAYBE_REPAIRABLE))
 
 
 def verify_snapshot(
@@ -106,7 +106,7 @@ def verify_snapshot(
     threads: int,
     share: float = 1.0,
     seed: int = 0,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
     worker_init: Callable[[], None] | None = None,
     limits: ReadLimits | None = None,
 ) -> VerifyResult:
@@ -233,7 +233,7 @@ class Verification:
         present = []
         for pack in np.unique(table.pack).tolist():
             if index.is_lost(pack):
-                self.report(self._repository.explain_lost(index.packs[pack], index.pack_sizes[pack]))
+                self.report(self._repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack]))
             else:
                 present.append(pack)
         table = select_rows(table, np.flatnonzero(np.isin(table.pack, present)))
@@ -249,28 +249,34 @@ class Verification:
                 return
             first, last = np.searchsorted(table.pack, [pack, pack + 1]).tolist()
             rows = select_rows(table, np.arange(first, last))
-            if not _agrees(rows, footer.entries):
+            if not _footer_matches(rows, footer.entries):
                 what = "its footer does not list what the index says"
                 self.report(PackDamagedError(name=name, what=what), harms=False)
 
-        self._crew(present, check)
+        self._run_parallel(present, check)
         return table
 
     def read_back(
-        self, table: ChunkTable, index: ChunkIndex, limits: ReadLimits | None, progress: Progress | None
+        self,
+        table: ChunkTable,
+        index: ChunkIndex,
+        limits: ReadLimits | None,
+        progress: ProgressCallback | None,
     ) -> None:
         """Read, decompress and hash every chunk of `table`."""
-        meter = Meter(progress, int(table.raw.sum(dtype=np.uint64)))
-        monitor = Monitor()
-        backend = self._repository.backend.abandoned_when(monitor.failed)
+        meter = ProgressCounter(progress, int(table.raw.sum(dtype=np.uint64)))
+        monitor = PipelineMonitor()
+        backend = self._repository.backend.with_cancellation(monitor.failed)
         key, sealer = self._repository.config.key, self._repository.sealer
 
-        def read(task: Read) -> None:
+        def read(task: PackRead) -> None:
             nbytes, lost = 0, True
             left = set(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:
-                for row, chunk in Fetcher(backend, index, table, key, sealer).chunks(task, damaged.append):
+                for row, chunk in ChunkFetcher(backend, index, table, key, sealer).chunks(
+                    task, damaged.append
+                ):
                     left.remove(row)
                     nbytes += len(chunk)
             except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
@@ -285,11 +291,13 @@ class Verification:
                 self.unreadable |= dict.fromkeys(table.number[list(left)].tolist(), lost)
             meter.add(nbytes)
 
-        self._crew(plan_reads(table, limits or ReadLimits()), read, monitor)
+        self._run_parallel(plan_reads(table, limits or ReadLimits()), read, monitor)
 
-    def _crew(self, items: list[T], work: Callable[[T], None], monitor: Monitor | None = None) -> None:
-        run_crew(
-            monitor or Monitor(),
+    def _run_parallel(
+        self, items: list[T], work: Callable[[T], None], monitor: PipelineMonitor | None = None
+    ) -> None:
+        run_workers(
+            monitor or PipelineMonitor(),
             items,
             lambda: work,
             name="cw-verify",
@@ -298,7 +306,7 @@ class Verification:
         )
 
 
-def _agrees(table: ChunkTable, entries: Entries) -> bool:
+def _footer_matches(table: ChunkTable, entries: Entries) -> bool:
     """Whether the footer's `entries` list every row of `table`, all of which are of this pack."""
     at = np.searchsorted(entries["offset"], table.offset)
     if (at >= len(entries)).any():

@@ -13,10 +13,10 @@ from cw_snapshot.storage.catalog.trash import read_trash
 from cw_snapshot.storage.encryption.keyring import Keyring
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.storage.maintenance.usage import SnapshotUsage, survey
+from cw_snapshot.storage.maintenance.usage import SnapshotUsage, scan_usage
 from cw_snapshot.storage.maintenance.verify import Verification, is_loss, sample
 from cw_snapshot.storage.read.read_plan import chunk_table, select_rows
-from cw_snapshot.storage.read.reader import Progress
+from cw_snapshot.storage.read.reader import ProgressCallback
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ def verify_repository(
     threads: int,
     share: float,
     seed: int = 0,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> RepositoryVerifyResult:
     """Verify all snapshots, and all packs that an index names, including those that no snapshot needs: the
@@ -78,9 +78,9 @@ def verify_repository(
         if any(map(is_loss, problems)):
             lost.add(ref)
 
-    survey(repository, refs, index, note, threads=threads)
+    scan_usage(repository, refs, index, note, threads=threads)
 
-    sound = np.array([index.is_sound(pack) for pack in range(len(index.packs))], dtype=np.bool_)
+    sound = np.array([index.is_live(pack) for pack in range(len(index.packs))], dtype=np.bool_)
     every = np.arange(len(index))
     rows = every[needed | sound[index.locations(every).pack]]
     table = run.check_packs(chunk_table(index.ids(rows), np.arange(len(rows)), rows, index), index)
@@ -98,7 +98,7 @@ def verify_repository(
             if isinstance(usage, SnapshotUsage) and (usage.chunks & gone).any():
                 lost.add(ref)
 
-        survey(repository, refs, index, judge, threads=threads)
+        scan_usage(repository, refs, index, judge, threads=threads)
     # Unneeded data may have been pruned since we began.
     garbage = {
         layout.pack_name(index.packs[row])

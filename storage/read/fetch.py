@@ -12,25 +12,25 @@ from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
-from cw_snapshot.storage.encryption.cipher import PackSealer, Sealer
+from cw_snapshot.storage.encryption.cipher import PackCipher, RepositoryCipher
 from cw_snapshot.storage.errors import ChunkDamagedError, IntegrityError
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES, chunk_id, id_hex
-from cw_snapshot.storage.format.codec import Decompressor, Frames
+from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pages import Bytes, page_buffer
-from cw_snapshot.storage.read.read_plan import ChunkTable, Read, ReadLimits, chunk_table, plan_reads
+from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, chunk_table, plan_reads
 
 BATCH_BYTES = 2 << 20
 """Most bytes of chunks decoded together, unless a single chunk is longer."""
 
 
-def read_stored(backend: Backend, index: ChunkIndex, read: Read) -> Bytes:
+def read_stored(backend: Backend, index: ChunkIndex, read: PackRead) -> Bytes:
     """The bytes of `read` as they are stored."""
     return backend.get_range(pack_name(index.packs[read.pack]), read.offset, read.length)
 
 
 @dataclass(frozen=True)
-class Chunks:
+class DecodedChunks:
     """Some chunks, whole and in memory."""
 
     data: memoryview
@@ -38,7 +38,7 @@ class Chunks:
     """Per chunk: its row in the table, and where in `data` it begins and ends."""
 
 
-class Fetcher:
+class ChunkFetcher:
     """Reads the chunks of a table. One per thread."""
 
     def __init__(
@@ -47,7 +47,7 @@ class Fetcher:
         index: ChunkIndex,
         table: ChunkTable,
         key: bytes,
-        sealer: Sealer,
+        sealer: RepositoryCipher,
         *,
         others: bool = True,
     ) -> None:
@@ -65,7 +65,7 @@ class Fetcher:
         self._opened = self._chunks = np.empty(0, np.uint8)
 
     def chunks(
-        self, read: Read, on_damage: Callable[[ChunkDamagedError], None] | None = None
+        self, read: PackRead, on_damage: Callable[[ChunkDamagedError], None] | None = None
     ) -> Iterator[tuple[int, memoryview]]:
         """Row and bytes of every chunk of `read`. The bytes are valid until the next iteration."""
         for found in self.batches(read, on_damage):
@@ -74,12 +74,12 @@ class Fetcher:
 
     def batches(
         self,
-        read: Read,
+        read: PackRead,
         on_damage: Callable[[ChunkDamagedError], None] | None = None,
         *,
         stored: Bytes | None = None,
         into: NDArray[np.uint8] | None = None,
-    ) -> Iterator[Chunks]:
+    ) -> Iterator[DecodedChunks]:
         """Every chunk of `read`, in batches. Each chunk returned has the right hash.
 
         The next batch reuses the memory, unless `into` gives room for all of them.
@@ -89,7 +89,7 @@ class Fetcher:
         :param stored: the result of an earlier `read_stored`, if any.
         """
         data = memoryview(read_stored(self._backend, self._index, read) if stored is None else stored)
-        pack = self._sealer.pack(self._index.pack_salts[read.pack])
+        pack = self._sealer.for_pack(self._index.pack_salts[read.pack])
         ends = np.cumsum(self._table.raw[read.first : read.last], dtype=np.int64)
         first, before = read.first, 0
         while first < read.last:
@@ -97,24 +97,24 @@ class Fetcher:
             last = max(first + 1, read.first + fits)
             bounds = [0, *(ends[first - read.first : last - read.first] - before).tolist()]
             if into is None:
-                self._chunks = _at_least(self._chunks, bounds[-1])
+                self._chunks = _grow_buffer(self._chunks, bounds[-1])
             chunks = self._chunks.data if into is None else into.data[before:]
-            faults = self._open(data, read.offset, slice(first, last), pack, chunks=chunks, bounds=bounds)
+            faults = self._decode(data, read.offset, slice(first, last), pack, chunks=chunks, bounds=bounds)
             for row in sorted(faults):
                 name, chunk = pack_name(self._index.packs[read.pack]), id_hex(self._table.ids[row])
                 damage = ChunkDamagedError(name=name, chunk=chunk, what=faults[row])
                 begin, end = bounds[row - first], bounds[row - first + 1]
-                if self._others and self._copy(row, chunks[begin:end]):
+                if self._others and self._read_other_copy(row, chunks[begin:end]):
                     del faults[row]
                 elif on_damage is None:
                     raise damage
                 if on_damage is not None:
                     on_damage(damage)
             places = zip(range(first, last), bounds[:-1], bounds[1:], strict=True)
-            yield Chunks(chunks, [place for place in places if place[0] not in faults])
+            yield DecodedChunks(chunks, [place for place in places if place[0] not in faults])
             first, before = last, before + bounds[-1]
 
-    def _copy(self, row: int, place: memoryview) -> bool:
+    def _read_other_copy(self, row: int, place: memoryview) -> bool:
         """Fill `place` with an intact copy of a damaged chunk, if there is one."""
         chunk = self._table.ids[row : row + 1]
         for at in self._index.copies(chunk):
@@ -124,19 +124,19 @@ class Fetcher:
             same = (table.pack[0], table.offset[0]) == (self._table.pack[row], self._table.offset[row])
             name = pack_name(self._index.packs[table.pack[0]])
             for backend in self._backend.replicas(name) if same else [self._backend]:
-                other = Fetcher(backend, self._index, table, self._key, self._sealer, others=False)
+                other = ChunkFetcher(backend, self._index, table, self._key, self._sealer, others=False)
                 with suppress(IntegrityError):
                     for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
                         place[:] = data
                     return True
         return False
 
-    def _open(
+    def _decode(
         self,
         data: memoryview,
         begin: int,
         rows: slice,
-        pack: PackSealer,
+        pack: PackCipher,
         *,
         chunks: memoryview,
         bounds: list[int],
@@ -150,14 +150,14 @@ class Fetcher:
         at = offset - np.uint32(begin)
         faults: dict[int, str] = {}
         if pack.overhead:
-            self._opened = _at_least(self._opened, int(stored.sum(dtype=np.int64)))
+            self._opened = _grow_buffer(self._opened, int(stored.sum(dtype=np.int64)))
             places = zip(at.tolist(), stored.tolist(), offset.tolist(), strict=True)
             sealed = ((data[here : here + size], place) for here, size, place in places)
-            faults = pack.open_all(sealed, self._opened.data)
+            faults = pack.decrypt_all(sealed, self._opened.data)
             stored = stored - np.uint32(pack.overhead)
             at = np.cumsum(stored, dtype=np.uint32) - stored
             data = self._opened.data
-        frames = Frames(data, at, stored, table.codec[rows], table.raw[rows])
+        frames = FrameBatch(data, at, stored, table.codec[rows], table.raw[rows])
         faults = self._decompressor.decompress(frames, chunks[: bounds[-1]]) | faults
         expected = table.ids[rows].tobytes()
         ids = [chunk_id(chunks[first:last], self._key) for first, last in pairwise(bounds)]
@@ -168,5 +168,5 @@ class Fetcher:
         return {rows.start + number: fault for number, fault in faults.items()}
 
 
-def _at_least(memory: NDArray[np.uint8], nbytes: int) -> NDArray[np.uint8]:
+def _grow_buffer(memory: NDArray[np.uint8], nbytes: int) -> NDArray[np.uint8]:
     return memory if len(memory) >= nbytes else page_buffer(nbytes)

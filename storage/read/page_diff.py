@@ -23,7 +23,7 @@ _ZEROS = -1
 
 
 @dataclass(frozen=True)
-class Spans:
+class PageSpans:
     """Pages and the chunks they belong to; arrays of equal length, ascending, without overlap."""
 
     start: Numbers
@@ -69,17 +69,17 @@ def number_chunks(ids: list[Ids]) -> list[Numbers]:
     return np.split(numbers, np.cumsum([len(own) for own in ids])[:-1]) if ids else []
 
 
-def spans(extents: Extents, numbers: Numbers) -> Spans:
+def spans(extents: Extents, numbers: Numbers) -> PageSpans:
     """The extents of a stream, with the common numbers of its manifest's chunks."""
     start = (extents["start"] // PAGE_SIZE).astype(np.int64)
     zero = extents["chunk"] == ZERO
     chunk = np.full(len(extents), _ZEROS, np.int64)
     chunk[~zero] = numbers[extents["chunk"][~zero]]
     end = start + extents["pages"].astype(np.int64)
-    return Spans(start, end, chunk, np.where(zero, 0, start))
+    return PageSpans(start, end, chunk, np.where(zero, 0, start))
 
 
-def moved(found: Spans, places: list[Run]) -> Spans:
+def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
     """Pages of a file, from its offset 0 on, as they are in memory at `places`, (address, bytes)."""
     address, size = _in_pages(places)
     offset = np.cumsum(size) - size
@@ -87,27 +87,27 @@ def moved(found: Spans, places: list[Run]) -> Spans:
     shift = (address - offset)[there]
     chunk = found.chunk[here]
     base = np.where(chunk == _ZEROS, 0, found.base[here] + shift)
-    return Spans(start + shift, end + shift, chunk, base)
+    return PageSpans(start + shift, end + shift, chunk, base)
 
 
-def within(found: Spans, runs: list[Run]) -> Spans:
+def restrict(found: PageSpans, runs: list[Run]) -> PageSpans:
     """The part of `found` that is in `runs`, (address, bytes), ascending."""
     begin, size = _in_pages(runs)
     here, _, start, end = _overlaps(found.start, found.end, begin, begin + size)
-    return Spans(start, end, found.chunk[here], found.base[here])
+    return PageSpans(start, end, found.chunk[here], found.base[here])
 
 
-def merged(parts: list[Spans]) -> Spans:
+def merge_spans(parts: list[PageSpans]) -> PageSpans:
     """Spans that do not overlap, as one."""
     columns = {
         f.name: np.concatenate([np.zeros(0, np.int64), *(getattr(p, f.name) for p in parts)])
-        for f in fields(Spans)
+        for f in fields(PageSpans)
     }
     order = np.argsort(columns["start"])
-    return Spans(**{name: column[order] for name, column in columns.items()})
+    return PageSpans(**{name: column[order] for name, column in columns.items()})
 
 
-def compare_pages(first: Spans, second: Spans) -> PageDiff:
+def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
     """How the pages of `first` changed in `second`."""
     a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
     same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
@@ -116,14 +116,14 @@ def compare_pages(first: Spans, second: Spans) -> PageDiff:
     return PageDiff(equal, both - equal, second.nbytes - both, first.nbytes - both)
 
 
-def compare_chunks(first: list[Spans], second: list[Spans]) -> ChunkDiff:
+def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff:
     """Compare the chunks of two snapshots, given all their streams as :func:`spans` returns them."""
     before, after = _chunk_sizes(first), _chunk_sizes(second)
     common = sum(before[number] for number in before.keys() & after.keys())
     return ChunkDiff(common, sum(before.values()) - common, sum(after.values()) - common)
 
 
-def _chunk_sizes(parts: list[Spans]) -> dict[int, int]:
+def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
     """Bytes of each chunk that is named."""
     found: dict[int, int] = {}
     for part in parts:

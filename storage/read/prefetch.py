@@ -13,15 +13,15 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.pipeline import Monitor, run_crew
-from cw_snapshot.storage.read.fetch import Chunks, Fetcher
-from cw_snapshot.storage.read.read_plan import ChunkTable, Read, ReadLimits, plan_reads
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
+from cw_snapshot.storage.read.fetch import ChunkFetcher, DecodedChunks
+from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, plan_reads
 
 _HUGE_PAGE = 2 << 20
 _LAST_READ_SECONDS = 1.0
 
 
-class HeadStart:
+class Prefetcher:
     """Reads, decodes and verifies chunks in the background. An error only ends it: the pour repeats that
     read and reports the error.
 
@@ -34,36 +34,36 @@ class HeadStart:
         self._repository = repository
         self._index = index
         self._table = table
-        self._monitor = Monitor()
+        self._monitor = PipelineMonitor()
         self._paused = False
-        self._decoded: dict[Read, list[Chunks]] = {}
+        self._decoded: dict[PackRead, list[DecodedChunks]] = {}
         self._thread = threading.Thread(target=self._run, args=(threads, memory), name="cw-head", daemon=True)
         self._thread.start()
 
     def _run(self, threads: int, memory: int) -> None:
         reads = []
         for read in plan_reads(self._table, ReadLimits()):
-            if (size := self._room(read)) <= memory:
+            if (size := self._buffer_size(read)) <= memory:
                 memory -= size
                 reads.append(read)
         with suppress(CwError, OSError, MemoryError):
-            run_crew(self._monitor, reads, self._worker, name="cw-head", threads=threads)
+            run_workers(self._monitor, reads, self._worker, name="cw-head", threads=threads)
 
-    def _room(self, read: Read) -> int:
+    def _buffer_size(self, read: PackRead) -> int:
         """The kernel aligns a mapping for huge pages only if its size is a multiple of theirs."""
         size = int(self._table.raw[read.first : read.last].sum(dtype=np.int64))
         return size if size < _HUGE_PAGE else size + -size % _HUGE_PAGE
 
-    def _worker(self) -> Callable[[Read], None]:
+    def _worker(self) -> Callable[[PackRead], None]:
         repository = self._repository
-        backend = repository.backend.abandoned_when(self._monitor.failed)
-        fetcher = Fetcher(backend, self._index, self._table, repository.config.key, repository.sealer)
+        backend = repository.backend.with_cancellation(self._monitor.failed)
+        fetcher = ChunkFetcher(backend, self._index, self._table, repository.config.key, repository.sealer)
 
-        def decode(read: Read) -> None:
+        def decode(read: PackRead) -> None:
             with self._monitor.changed:
                 self._monitor.wait(lambda: not self._paused)
             # Not malloc: the kernel must get this memory back as the sinks fill.
-            room = mmap.mmap(-1, self._room(read), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            room = mmap.mmap(-1, self._buffer_size(read), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             with suppress(OSError):  # a kernel without huge pages
                 room.madvise(mmap.MADV_HUGEPAGE)
             self._decoded[read] = list(fetcher.batches(read, into=np.frombuffer(room, np.uint8)))
@@ -91,7 +91,7 @@ class HeadStart:
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
         self._decoded = {}
 
-    def take(self, table: ChunkTable) -> dict[Read, list[Chunks]]:
+    def hand_over(self, table: ChunkTable) -> dict[PackRead, list[DecodedChunks]]:
         """Stop, and hand over what is decoded, provided that the rows of `table` are the same chunks."""
         self._monitor.fail(StoppedError(what="the pour has begun"))
         self.wait()

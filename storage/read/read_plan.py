@@ -48,7 +48,7 @@ class ChunkTable:
 
 
 @dataclass(frozen=True)
-class Read:
+class PackRead:
     """One ranged read of a pack, and the rows of the chunk table that it gives."""
 
     pack: int
@@ -60,7 +60,7 @@ class Read:
 
 
 @dataclass(frozen=True)
-class Deliveries:
+class ChunkDestinations:
     """Where chunks go: those of table row r are the entries `bounds[r]` to `bounds[r + 1]`."""
 
     bounds: NDArray[np.int64]
@@ -118,7 +118,7 @@ def find_wrong_length(
     return None
 
 
-def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[Read]:
+def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
     """Reads that together give every row of `table`, in its order."""
     if not len(table):
         return []
@@ -134,7 +134,7 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[Read]:
             last = max(fits, first + 1)
             length = int(end[last - 1]) - begin
             reads.append(
-                Read(pack=int(table.pack[first]), offset=begin, length=length, first=first, last=last)
+                PackRead(pack=int(table.pack[first]), offset=begin, length=length, first=first, last=last)
             )
             first = last
     return reads
@@ -150,7 +150,7 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
     return np.flatnonzero(wanted)
 
 
-def plan_deliveries(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> Deliveries:
+def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkDestinations:
     """For every row of `table`, the extents of `streams` that want it."""
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
@@ -162,7 +162,7 @@ def plan_deliveries(streams: Sequence[Extents], table: ChunkTable, chunk_count: 
     order = np.argsort(row, kind="stable")
     bounds = np.zeros(len(table) + 1, dtype=np.int64)
     np.cumsum(np.bincount(row, minlength=len(table)), out=bounds[1:])
-    return Deliveries(bounds=bounds, sink=sink[order], start=start[order])
+    return ChunkDestinations(bounds=bounds, sink=sink[order], start=start[order])
 
 
 def zero_runs(streams: Sequence[Extents]) -> list[ZeroRun]:

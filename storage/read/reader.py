@@ -26,24 +26,24 @@ from cw_snapshot.storage.format.manifest import (
     Extents,
     Manifest,
     ManifestRef,
-    Stream,
+    ManifestStream,
     decode_manifest,
 )
 from cw_snapshot.storage.interfaces import PageSink, Piece
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
-from cw_snapshot.storage.pipeline import Monitor, run_ahead
+from cw_snapshot.storage.pipeline import PipelineMonitor, run_with_prefetch
 from cw_snapshot.storage.read.bytes_streams import BytesSink
-from cw_snapshot.storage.read.fetch import Chunks, Fetcher, read_stored
-from cw_snapshot.storage.read.prefetch import HeadStart
+from cw_snapshot.storage.read.fetch import ChunkFetcher, DecodedChunks, read_stored
+from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.read_plan import (
+    ChunkDestinations,
     ChunkTable,
-    Deliveries,
-    Read,
+    PackRead,
     ReadLimits,
     ZeroRun,
     chunk_table,
     find_wrong_length,
-    plan_deliveries,
+    plan_destinations,
     plan_reads,
     wanted_chunks,
     zero_runs,
@@ -53,12 +53,12 @@ MAX_FILE_SIZE = 256 << 20
 """Largest file that `read_file` returns, in bytes."""
 
 _ZERO_BATCH = 256
-_LEAST_FETCHERS = 4
+_MIN_FETCHERS = 4
 """Threads that fetch from the store: a single request does not saturate a network."""
 
-_Task = Read | list[ZeroRun]
+_Task = PackRead | list[ZeroRun]
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 
@@ -69,7 +69,7 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
     :raises ObjectMissingError: it is gone.
     """
     name = layout.manifest_name(ref.digest)
-    data = layout.read_addressed(
+    data = layout.read_verified(
         repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
     )
     if len(data) != ref.size:
@@ -98,7 +98,7 @@ class TreeReader:
         return self._manifest.metadata
 
     @property
-    def streams(self) -> Mapping[str, Stream]:
+    def streams(self) -> Mapping[str, ManifestStream]:
         """By name."""
         return self._manifest.streams
 
@@ -127,7 +127,7 @@ class TreeReader:
                     what=f'stream "{name}" of {stream.size} bytes is too large to be read in one piece',
                 )
             sinks[name] = BytesSink(stream.size)
-        self.pour(sinks, threads=threads)
+        self.restore_pages(sinks, threads=threads)
         return {name: sink.value() for name, sink in sinks.items()}
 
     def check(self) -> None:
@@ -145,24 +145,24 @@ class TreeReader:
         index = self._load_index()
         return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
 
-    def head_start(self, names: Sequence[str], *, threads: int, memory: int) -> HeadStart:
-        """Begin to decode up to `memory` bytes for a later :meth:`pour` of exactly these streams.
+    def prefetch(self, names: Sequence[str], *, threads: int, memory: int) -> Prefetcher:
+        """Begin to decode up to `memory` bytes for a later :meth:`restore_pages` of exactly these streams.
 
         :raises IntegrityError: a chunk is missing.
         """
         index = self._load_index()
         table = self._locate([self._stream(name).extents for name in names], index)
-        return HeadStart(self._repository, index, table, threads=threads, memory=memory)
+        return Prefetcher(self._repository, index, table, threads=threads, memory=memory)
 
-    def pour(
+    def restore_pages(
         self,
         sinks: Mapping[str, PageSink],
         *,
         threads: int,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         worker_init: Callable[[], None] | None = None,
         limits: ReadLimits | None = None,
-        head_start: HeadStart | None = None,
+        head_start: Prefetcher | None = None,
     ) -> None:
         """Deliver all pages of the streams named in `sinks`.
 
@@ -180,16 +180,16 @@ class TreeReader:
         targets = list(sinks.values())
         index = self._load_index()
         table = self._locate(streams, index)
-        deliveries = plan_deliveries(streams, table, len(self._manifest.chunks))
+        deliveries = plan_destinations(streams, table, len(self._manifest.chunks))
         zeros = zero_runs(streams)
         tasks: list[_Task] = [zeros[at : at + _ZERO_BATCH] for at in range(0, len(zeros), _ZERO_BATCH)]
-        decoded = head_start.take(table) if head_start else {}
+        decoded = head_start.hand_over(table) if head_start else {}
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
         tasks += sorted(plan_reads(table, limits or ReadLimits()), key=lambda read: read not in decoded)
         total = sum(int(extents["pages"].sum(dtype=np.uint64)) for extents in streams) * PAGE_SIZE
-        meter = Meter(progress, total)
-        monitor = Monitor()
-        backend = self._repository.backend.abandoned_when(monitor.failed)
+        meter = ProgressCounter(progress, total)
+        monitor = PipelineMonitor()
+        backend = self._repository.backend.with_cancellation(monitor.failed)
         repository = self._repository
 
         def fetch(task: _Task) -> tuple[_Task, Bytes]:
@@ -198,7 +198,7 @@ class TreeReader:
             )
 
         def worker() -> Callable[[tuple[_Task, Bytes]], None]:
-            fetcher = Fetcher(backend, index, table, repository.config.key, repository.sealer)
+            fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.sealer)
 
             def work(fetched: tuple[_Task, Bytes]) -> None:
                 task, stored = fetched
@@ -216,18 +216,18 @@ class TreeReader:
 
             return work
 
-        run_ahead(
+        run_with_prefetch(
             monitor,
             tasks,
             fetch,
             worker,
             name="cw-pour",
-            fetchers=max(threads, _LEAST_FETCHERS),
+            fetchers=max(threads, _MIN_FETCHERS),
             threads=threads,
             worker_init=worker_init,
         )
 
-    def _stream(self, name: str) -> Stream:
+    def _stream(self, name: str) -> ManifestStream:
         stream = self._manifest.streams.get(name)
         if stream is None:
             raise StreamMissingError(name=self._name, stream=name)
@@ -250,7 +250,7 @@ class TreeReader:
         table = chunk_table(ids, numbers, rows, index)
         for pack in sorted(set(table.pack.tolist())):
             if index.is_lost(pack):
-                raise self._repository.explain_lost(index.packs[pack], index.pack_sizes[pack])
+                raise self._repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack])
         raw = np.zeros(len(ids), dtype=np.uint32)
         raw[table.number] = table.raw
         wrong = find_wrong_length(streams, numbers, raw)
@@ -260,7 +260,7 @@ class TreeReader:
         return table
 
 
-def plan_writes(chunks: Chunks, deliveries: Deliveries) -> dict[int, list[Piece]]:
+def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[int, list[Piece]]:
     """The pieces of `chunks` for each sink, by number. Data contiguous on both sides is one piece."""
     if not chunks.places:
         return {}
@@ -285,10 +285,10 @@ def plan_writes(chunks: Chunks, deliveries: Deliveries) -> dict[int, list[Piece]
     return writes
 
 
-class Meter:
+class ProgressCounter:
     """Adds up what several threads have done."""
 
-    def __init__(self, progress: Progress | None, total: int) -> None:
+    def __init__(self, progress: ProgressCallback | None, total: int) -> None:
         self._progress = progress
         self._total = total
         self._done = 0

@@ -1,10 +1,10 @@
 """Reading a tree in address order, one step ahead of the consumer.
 
-`TreeReader.pour` delivers pages in the order of the packs, to sinks that take them in any order. A consumer
-that stores them again needs them stream by stream, each from its first address to its last. The data extents
-of all streams, one stream after the other, are cut into steps. The chunks of a step are read together, in the
-order of the packs, while the previous step is consumed: streams that were stored one after another are read
-in large pieces, and small files many at a time.
+`TreeReader.restore_pages` delivers pages in the order of the packs, to sinks that take them in any order. A
+consumer that stores them again needs them stream by stream, each from its first address to its last. The data
+extents of all streams, one stream after the other, are cut into steps. The chunks of a step are read
+together, in the order of the packs, while the previous step is consumed: streams that were stored one after
+another are read in large pieces, and small files many at a time.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.manifest import ZERO, Extents, Stream
+from cw_snapshot.storage.format.manifest import ZERO, Extents, ManifestStream
 from cw_snapshot.storage.interfaces import PageSource
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes, Run
-from cw_snapshot.storage.read.fetch import Fetcher
-from cw_snapshot.storage.read.read_plan import ChunkTable, Read, ReadLimits, plan_reads, select_rows
+from cw_snapshot.storage.read.fetch import ChunkFetcher
+from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, plan_reads, select_rows
 from cw_snapshot.storage.read.reader import TreeReader
 
 
 @dataclass(frozen=True)
-class AheadLimits:
+class ReadAheadLimits:
     """Memory for reading ahead, bytes of decompressed chunks."""
 
     step: int = 32 << 20
@@ -38,7 +38,7 @@ class AheadLimits:
 
 
 @dataclass(frozen=True)
-class Step:
+class ReadAheadStep:
     """Data extents whose chunks are read together."""
 
     stop: int
@@ -51,7 +51,9 @@ class Step:
     """Numbers of the chunks to release after this step."""
 
 
-def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadLimits) -> list[Step]:
+def plan_steps(
+    uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: ReadAheadLimits
+) -> list[ReadAheadStep]:
     """Cut the data extents of a tree into steps. Pure.
 
     :param uses: the chunk's number for each extent, in order.
@@ -60,7 +62,7 @@ def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadL
     last = np.zeros(len(sizes), dtype=np.int64)
     last[uses] = np.arange(len(uses))  # for a repeated number, the last one wins
     order, bytes_of, last_use = uses.tolist(), sizes.tolist(), last.tolist()
-    steps: list[Step] = []
+    steps: list[ReadAheadStep] = []
     kept: set[int] = set()
     room, at = limits.kept, 0
     while at < len(order):
@@ -86,11 +88,11 @@ def plan_steps(uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: AheadL
             else:
                 drop.append(number)
         kept.update(stay)
-        steps.append(Step(stop=at, fetch=list(fetch), stay=stay, drop=drop))
+        steps.append(ReadAheadStep(stop=at, fetch=list(fetch), stay=stay, drop=drop))
     return steps
 
 
-class ReadAhead:
+class SequentialReader:
     """The streams of a tree as sources. Use as a context manager, so that its threads end."""
 
     def __init__(
@@ -100,7 +102,7 @@ class ReadAhead:
         *,
         threads: int,
         worker_init: Callable[[], None] | None = None,
-        limits: AheadLimits | None = None,
+        limits: ReadAheadLimits | None = None,
     ) -> None:
         """Locate all chunks and start reading.
 
@@ -112,7 +114,7 @@ class ReadAhead:
         self._index, self._table = reader.locate()
         self._repository = repository
         self._stopped = threading.Event()
-        self._backend = repository.backend.abandoned_when(self._stopped.is_set)
+        self._backend = repository.backend.with_cancellation(self._stopped.is_set)
         data = [stream.extents["chunk"] for stream in self._streams]
         numbers = np.concatenate([np.zeros(0, np.uint32), *data])
         self._uses = numbers[numbers != ZERO].astype(np.int64)
@@ -121,10 +123,10 @@ class ReadAhead:
         sizes[self._table.number] = self._table.raw
         self._rows = np.zeros(count, dtype=np.int64)
         self._rows[self._table.number] = np.arange(len(self._table))
-        self._steps = plan_steps(self._uses, sizes, limits or AheadLimits())
+        self._steps = plan_steps(self._uses, sizes, limits or ReadAheadLimits())
         self._pool = ThreadPoolExecutor(threads, "cw-ahead", initializer=worker_init)
 
-    def __enter__(self) -> ReadAhead:
+    def __enter__(self) -> SequentialReader:
         return self
 
     def __exit__(
@@ -133,7 +135,7 @@ class ReadAhead:
         self._stopped.set()
         self._pool.shutdown(cancel_futures=True)
 
-    def sources(self) -> Iterator[tuple[Stream, PageSource]]:
+    def sources(self) -> Iterator[tuple[ManifestStream, PageSource]]:
         """Every stream and its pages. Each source must be read to its end before the next is asked for."""
         chunks = self._chunks()
         for stream in self._streams:
@@ -155,14 +157,14 @@ class ReadAhead:
             for chunk in step.drop:
                 del held[chunk]
 
-    def _begin(self, step: Step) -> list[Future[dict[int, Bytes]]]:
+    def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, Bytes]]]:
         """Start reading the chunks of a step."""
         table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
-    def _read(self, table: ChunkTable, read: Read) -> dict[int, Bytes]:
+    def _read(self, table: ChunkTable, read: PackRead) -> dict[int, Bytes]:
         key, sealer = self._repository.config.key, self._repository.sealer
-        fetcher = Fetcher(self._backend, self._index, table, key, sealer)
+        fetcher = ChunkFetcher(self._backend, self._index, table, key, sealer)
         return {int(table.number[row]): bytes(chunk) for row, chunk in fetcher.chunks(read)}
 
 

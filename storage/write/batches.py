@@ -1,7 +1,7 @@
 """Splitting a source into batches of whole chunks, and putting the results back in order.
 
 A batch is what is read at once: a pooled buffer and the cuts in it. Batches of one stream are
-worked on by several threads, so they come out in any order; a `StreamBuild` puts the results
+worked on by several threads, so they come out in any order; a `StreamState` puts the results
 back into the order of the addresses, because that order in the packs makes a restore read
 sequentially.
 """
@@ -16,12 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.format.chunk_ids import Ids, ids_from_bytes
-from cw_snapshot.storage.format.chunker import ChunkerParams, Cuts, as_pages, cut
+from cw_snapshot.storage.format.chunker import ChunkBoundaries, ChunkerParams, as_pages, find_boundaries
 from cw_snapshot.storage.format.manifest import EXTENT, ZERO, Extents
 from cw_snapshot.storage.format.packs import Frame
 from cw_snapshot.storage.interfaces import PageSource
 from cw_snapshot.storage.pages import PAGE_SIZE, Run, page_addresses, read_units
-from cw_snapshot.storage.pipeline import Pool
+from cw_snapshot.storage.pipeline import BufferPool
 
 Buffer = NDArray[np.uint8]
 T = TypeVar("T")
@@ -33,11 +33,11 @@ def buffer_size(unit: int, params: ChunkerParams) -> int:
 
 
 @dataclass(frozen=True)
-class Cut:
+class ChunkedBuffer:
     """A buffer and what was found in it. Pages from `cuts.open_from` on are repeated in the next one."""
 
     buffer: Buffer
-    cuts: Cuts
+    cuts: ChunkBoundaries
 
     def chunks(self) -> list[memoryview]:
         """The bytes of each chunk, in order."""
@@ -57,9 +57,9 @@ class Cut:
         return int(self.cuts.pages[self.cuts.zero].sum()) * PAGE_SIZE
 
 
-def read_cuts(
-    source: PageSource, runs: Sequence[Run], pool: Pool[Buffer], params: ChunkerParams, unit: int
-) -> Iterator[Cut]:
+def read_batches(
+    source: PageSource, runs: Sequence[Run], pool: BufferPool[Buffer], params: ChunkerParams, unit: int
+) -> Iterator[ChunkedBuffer]:
     """Read `runs` of `source` in reads of `unit` bytes and cut them.
 
     Every buffer comes from `pool`, and the consumer must return it. One is held at a time.
@@ -77,26 +77,26 @@ def read_cuts(
         if carried:
             pieces.insert(0, (carried_from, carried))
         addresses = page_addresses(pieces)
-        cuts = cut(as_pages(buffer[:fill]), addresses, params, last=not left)
+        cuts = find_boundaries(as_pages(buffer[:fill]), addresses, params, last=not left)
         open_at = cuts.open_from * PAGE_SIZE
         carried = fill - open_at
         if carried:
             carry[:carried] = buffer[open_at:fill]
             carried_from = int(addresses[cuts.open_from])
-        yield Cut(buffer, cuts)
+        yield ChunkedBuffer(buffer, cuts)
 
 
 @dataclass
-class Result:
+class BatchResult:
     """A batch after hashing: its ids, and the frames of the chunks that are to be stored."""
 
-    cut: Cut
+    cut: ChunkedBuffer
     ids: bytes
     frames: list[Frame]
 
 
 @dataclass
-class StreamBuild:
+class StreamState:
     """One stream being stored. Hold the operation's lock to change it."""
 
     name: str
@@ -108,14 +108,14 @@ class StreamBuild:
     """Batches handed out so far: the sequence number of the next."""
     appended: int = 0
     """Batches whose frames are in packs: the sequence number of the next to be appended."""
-    waiting: dict[int, Result] = field(default_factory=dict)
+    waiting: dict[int, BatchResult] = field(default_factory=dict)
     """Results that are done, by sequence number, but not appended yet."""
-    cuts: list[Cuts] = field(default_factory=list)
+    cuts: list[ChunkBoundaries] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
 
     def all_ids(self) -> Ids:
         """The chunk ids in the order of the addresses, one row per data extent."""
-        ids = self._turned(self.ids)
+        ids = self._in_address_order(self.ids)
         return ids_from_bytes(b"".join(ids))
 
     def extents(self, chunks: NDArray[np.int64]) -> Extents:
@@ -123,7 +123,7 @@ class StreamBuild:
         extents = np.empty(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
         if not len(extents):
             return extents
-        ordered = self._turned(self.cuts)
+        ordered = self._in_address_order(self.cuts)
         zero = np.concatenate([cuts.zero for cuts in ordered])
         extents["start"] = np.concatenate([cuts.start for cuts in ordered])
         extents["pages"] = np.concatenate([cuts.pages for cuts in ordered])
@@ -131,5 +131,5 @@ class StreamBuild:
         extents["chunk"][~zero] = chunks
         return extents
 
-    def _turned(self, batches: list[T]) -> list[T]:
+    def _in_address_order(self, batches: list[T]) -> list[T]:
         return batches[self.turn :] + batches[: self.turn]

@@ -17,9 +17,9 @@ from cw_snapshot.storage.format.commit import Commit, NodeManifest
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.reader import TreeReader
-from cw_snapshot.storage.read.sequential import AheadLimits, ReadAhead
+from cw_snapshot.storage.read.sequential import ReadAheadLimits, SequentialReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import add_commit_in_time
+from cw_snapshot.storage.write.safe_commit import add_commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _LANE = "copy"
@@ -46,7 +46,7 @@ class SnapshotCopier:
         *,
         threads: int,
         worker_init: Callable[[], None] | None = None,
-        limits: AheadLimits | None = None,
+        limits: ReadAheadLimits | None = None,
     ) -> None:
         if source.config.repository_id == target.config.repository_id:
             raise SameRepositoryError(source=source.backend.location, target=target.backend.location)
@@ -74,7 +74,7 @@ class SnapshotCopier:
         nodes, indexes, stats = [], [], WriteStats()
         for node in commit.nodes:
             reader = TreeReader(self._source, node.ref, index=self._index)
-            with self._open_writer(broker) as writer, self._read_ahead(reader) as ahead:
+            with self._open_writer(broker) as writer, self._open_sequential(reader) as ahead:
                 for stream, pages in ahead.sources():
                     writer.add_stream(stream.name, pages, _LANE, stream.size)
                 made = writer.finish(reader.metadata)
@@ -83,10 +83,10 @@ class SnapshotCopier:
             stats = stats.plus(writer.stats)
         # False means that a concurrent copy finished first. Both are complete.
         copied = replace(commit, nodes=tuple(nodes), indexes=tuple(indexes))
-        add_commit_in_time(self._target, copied, index=there)
+        add_commit_safely(self._target, copied, index=there)
         return stats
 
-    def _read_ahead(self, reader: TreeReader) -> ReadAhead:
-        return ReadAhead(
+    def _open_sequential(self, reader: TreeReader) -> SequentialReader:
+        return SequentialReader(
             self._source, reader, threads=self._threads, worker_init=self._worker_init, limits=self._limits
         )

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import ASKERS, Backend
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
@@ -27,7 +27,7 @@ most a fifth of what was stored, and 100 GiB need about 30 objects: every reader
 class IndexWriter:
     """Writes the index objects of one tree. Thread-safe."""
 
-    def __init__(self, backend: Backend, sealer: Sealer, *, least: int) -> None:
+    def __init__(self, backend: Backend, sealer: RepositoryCipher, *, least: int) -> None:
         """:param least: bytes of packs that are worth an interim index."""
         self._backend = backend
         self._sealer = sealer
@@ -37,7 +37,7 @@ class IndexWriter:
         self._pending_bytes = self._indexed_bytes = 0
         self._interim: list[str] = []
 
-    def stored(self, pack: IndexedPack) -> None:
+    def add_pack(self, pack: IndexedPack) -> None:
         """Note a pack that is durable, and write an interim index if one is due."""
         with self._lock:
             self._pending.append(replace(pack, interim=True))
@@ -55,8 +55,8 @@ class IndexWriter:
             return None
         digest = self._write(packs)
         # Only now: other snapshots may rely on these packs already. A prune merges what can't be deleted.
-        impatient = self._backend.abandoned_when(lambda: True)
-        with suppress(StoreError), ThreadPoolExecutor(ASKERS) as pool:
+        impatient = self._backend.with_cancellation(lambda: True)
+        with suppress(StoreError), ThreadPoolExecutor(REQUEST_THREADS) as pool:
             list(pool.map(impatient.delete, map(layout.index_name, self._interim)))
         return digest
 

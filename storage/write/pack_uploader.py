@@ -13,30 +13,30 @@ from collections.abc import Callable, Iterable
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
-from cw_snapshot.storage.encryption.cipher import PackSealer, Sealer
+from cw_snapshot.storage.encryption.cipher import PackCipher, RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import Frame, PackBuilder
-from cw_snapshot.storage.pipeline import Channel, Crew, Monitor, Pool
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, WorkerPool, WorkQueue
 from cw_snapshot.storage.write.batches import Buffer
 
 
 class _OpenPack:
-    def __init__(self, buffer: Buffer, sealer: PackSealer, target: int, max_entries: int) -> None:
+    def __init__(self, buffer: Buffer, sealer: PackCipher, target: int, max_entries: int) -> None:
         self.buffer = buffer
         self.builder = PackBuilder(buffer.data, sealer, target=target, max_entries=max_entries)
         self.filling = 0
         """Threads that are copying frames into it."""
 
 
-class LanePacks:
+class PackUploader:
     """Takes frames lane by lane, makes packs of them and stores these. Thread-safe."""
 
     def __init__(
         self,
-        monitor: Monitor,
+        monitor: PipelineMonitor,
         backend: Backend,
-        buffers: Pool[Buffer],
-        sealer: Sealer,
+        buffers: BufferPool[Buffer],
+        sealer: RepositoryCipher,
         *,
         target: int,
         max_entries: int,
@@ -57,8 +57,8 @@ class LanePacks:
         self._max_entries = max_entries
         self._open: dict[str, _OpenPack] = {}
         self._stored: list[IndexedPack] = []
-        self._sealed: Channel[_OpenPack] = Channel(monitor)
-        self._crew = Crew(
+        self._sealed: WorkQueue[_OpenPack] = WorkQueue(monitor)
+        self._crew = WorkerPool(
             monitor,
             self._sealed,
             lambda: self._upload,
@@ -81,7 +81,7 @@ class LanePacks:
                     rooms.append((pack.builder.reserve(rest[0]), rest.popleft()))
                 pack.filling += 1
                 if pack.builder.full:
-                    self._seal(lane)
+                    self._close_pack(lane)
             for at, frame in rooms:  # encrypts without blocking other threads
                 pack.builder.fill(at, frame)
             with self._monitor.changed:
@@ -89,7 +89,7 @@ class LanePacks:
                 self._monitor.changed.notify_all()
 
     @property
-    def waiting(self) -> bool:
+    def backlogged(self) -> bool:
         """Whether a full pack waits because all uploaders are busy: the store is slower than we are."""
         return not self._sealed.empty
 
@@ -97,7 +97,7 @@ class LanePacks:
         """Seal the open packs and wait until all are durable. Returns all stored packs."""
         with self._monitor.changed:
             for lane in list(self._open):
-                self._seal(lane)
+                self._close_pack(lane)
             self._sealed.close()
         self._crew.join()
         self._monitor.check()
@@ -111,26 +111,26 @@ class LanePacks:
         """The lane's open pack, or a new one. The caller holds the lock, which is released while waiting."""
         while lane not in self._open:
             if self._buffers.available:
-                sealer = self._sealer.new_pack()
+                sealer = self._sealer.for_new_pack()
                 self._open[lane] = _OpenPack(self._buffers.take(), sealer, self._target, self._max_entries)
-            elif self._nothing_on_its_way():
-                self._seal(max(self._open, key=lambda other: self._open[other].builder.size))
+            elif self._no_upload_pending():
+                self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
             else:
                 self._monitor.wait(
-                    lambda: lane in self._open or self._buffers.available or self._nothing_on_its_way()
+                    lambda: lane in self._open or self._buffers.available or self._no_upload_pending()
                 )
         return self._open[lane]
 
-    def _nothing_on_its_way(self) -> bool:
+    def _no_upload_pending(self) -> bool:
         return self._buffers.taken == len(self._open)
 
-    def _seal(self, lane: str) -> None:
+    def _close_pack(self, lane: str) -> None:
         self._sealed.put(self._open.pop(lane))
 
     def _upload(self, pack: _OpenPack) -> None:
         with self._monitor.changed:
             self._monitor.wait(lambda: not pack.filling)
-        digest, data = pack.builder.seal()
+        digest, data = pack.builder.finish()
         self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
         stored = IndexedPack(digest, len(data), footer.entries, footer.salt)

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Any
 
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.backends.backend import ASKERS
+from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
@@ -25,7 +25,7 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.read.reader import load_manifest
 
 
-def commit_in_time(
+def commit_safely(
     repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
     """:meth:`Repository.commit` for manifests that were written against an index.
@@ -40,11 +40,11 @@ def commit_in_time(
         made.append(repository.commit(nodes=nodes, **fields))
         return made[0].ref
 
-    _create_in_time(repository, index, nodes, fields.get("indexes", ()), create)
+    _create_safely(repository, index, nodes, fields.get("indexes", ()), create)
     return made[0]
 
 
-def add_commit_in_time(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
+def add_commit_safely(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
     """The same for :meth:`Repository.add_commit`."""
     made = False
 
@@ -53,11 +53,11 @@ def add_commit_in_time(repository: Repository, commit: Commit, *, index: ChunkIn
         made = repository.add_commit(commit)
         return commit.ref if made else None
 
-    _create_in_time(repository, index, commit.nodes, commit.indexes, create)
+    _create_safely(repository, index, commit.nodes, commit.indexes, create)
     return made
 
 
-def _create_in_time(
+def _create_safely(
     repository: Repository,
     index: ChunkIndex,
     nodes: Sequence[NodeManifest],
@@ -68,35 +68,35 @@ def _create_in_time(
     that took long."""
     loaded = index.loaded
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
-    if late or not _packs_are_there(repository, index, indexes):
-        loaded = _look_again(repository, nodes)
+    if late or not _packs_exist(repository, index, indexes):
+        loaded = _recheck(repository, nodes)
     ref = create()
     # Everything may have been paused at exactly that moment.
     if ref is not None and trash.boot_clock() - loaded > trash.trusted_seconds():
         try:
-            _look_again(repository, nodes)
+            _recheck(repository, nodes)
         except CwError as error:
             error.evidence.append(f"{ref.job}/{ref.snapshot} was committed and is deleted again")
             repository.backend.delete(ref.name)
             raise
 
 
-def _packs_are_there(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
+def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
     """Check the packs that the snapshot may rely on, and those that its own index objects name."""
 
     def packs_in(digest: str) -> list[str]:
         return [pack.digest for pack in repository.read_index(digest)]
 
-    with ThreadPoolExecutor(ASKERS) as pool:
+    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         try:
             own = list(pool.map(packs_in, indexes))
         except IntegrityError:  # a prune has merged one with others, perhaps
             return False
-    needed = {*index.sound_packs, *chain.from_iterable(own)}
+    needed = {*index.live_packs, *chain.from_iterable(own)}
     return needed <= repository.list_packs().keys()
 
 
-def _look_again(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
+def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     """Raise unless everything that the manifests need is there, and stays for the shortest grace at least.
 
     Returns the time of the check, by `boot_clock`.
@@ -105,7 +105,7 @@ def _look_again(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     now = trash.store_clock(repository.backend)
     soon = now + trash.SHORTEST_GRACE.total_seconds()
     entries = trash.read_trash(repository.backend, repository.sealer)
-    ending = [entry for entry in entries if entry.damage or entry.ends < soon]
+    ending = [entry for entry in entries if entry.damage or entry.deletable_at < soon]
     index = repository.load_index(trash=ending)
     for node in nodes:
         if any(node.digest in entry.manifests for entry in ending):

@@ -30,7 +30,7 @@ from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.manifest import (
     Manifest,
     ManifestRef,
-    Stream,
+    ManifestStream,
     check_stream_name,
     encode_manifest,
     join_zero_extents,
@@ -38,10 +38,17 @@ from cw_snapshot.storage.format.manifest import (
 from cw_snapshot.storage.format.packs import Frame, pack_capacity
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
 from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, page_buffer, split_runs
-from cw_snapshot.storage.pipeline import Channel, Crew, Monitor, Pool
-from cw_snapshot.storage.write.batches import Buffer, Cut, Result, StreamBuild, buffer_size, read_cuts
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, WorkerPool, WorkQueue
+from cw_snapshot.storage.write.batches import (
+    BatchResult,
+    Buffer,
+    ChunkedBuffer,
+    StreamState,
+    buffer_size,
+    read_batches,
+)
 from cw_snapshot.storage.write.index_writer import IndexWriter
-from cw_snapshot.storage.write.pack_uploader import LanePacks
+from cw_snapshot.storage.write.pack_uploader import PackUploader
 
 
 @dataclass(frozen=True)
@@ -93,7 +100,7 @@ _BATCHES_PER_THREAD = 4
 """One is being processed, one is being read, and two wait. More would only be cold memory."""
 
 
-def share_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
+def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
     """How many read and pack buffers fit in `budget` bytes, at least two of each. Reading gets half, or as
     much as `threads` can use. The rest goes to packs, which queue up when the store is slow.
 
@@ -113,10 +120,10 @@ def share_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads
 
 
 @dataclass(frozen=True)
-class _Batch:
-    stream: StreamBuild
+class _QueuedBatch:
+    stream: StreamState
     sequence: int
-    cut: Cut
+    cut: ChunkedBuffer
 
 
 class TreeWriter:
@@ -149,8 +156,8 @@ class TreeWriter:
         :raises MemoryBudgetError: `memory` is too small.
         :raises StoreError: the store can't be written to; later would be too late for a job.
         """
-        self._monitor = monitor = Monitor()
-        self._backend = repository.backend.abandoned_when(monitor.failed)
+        self._monitor = monitor = PipelineMonitor()
+        self._backend = repository.backend.with_cancellation(monitor.failed)
         self._backend.check_writable()
         self._repository = repository
         self._broker = broker
@@ -158,16 +165,20 @@ class TreeWriter:
         self._progress = progress
         self._sizes = sizes = sizes or WriterSizes()
         self._params = params = repository.config.chunker
-        counts = share_memory(memory, sizes, params, threads)
+        counts = divide_memory(memory, sizes, params, threads)
         batch_size = buffer_size(sizes.read_unit, params)
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
         self._memory, self._threads = memory, threads
         self._batch_cost, self._pack_cost = 2 * batch_size, pack_size
 
-        self._buffers: Pool[Buffer] = Pool(monitor, lambda: page_buffer(batch_size), counts.batches)
-        self._packs: Pool[Buffer] = Pool(monitor, lambda: np.empty(pack_size, np.uint8), counts.packs)
+        self._buffers: BufferPool[Buffer] = BufferPool(
+            monitor, lambda: page_buffer(batch_size), counts.batches
+        )
+        self._packs: BufferPool[Buffer] = BufferPool(
+            monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
+        )
         self._indexes = IndexWriter(self._backend, repository.sealer, least=2 * sizes.pack_target)
-        self._lanes = LanePacks(
+        self._lanes = PackUploader(
             monitor,
             self._backend,
             self._packs,
@@ -175,11 +186,11 @@ class TreeWriter:
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
             uploaders=sizes.uploaders,
-            on_stored=self._indexes.stored,
+            on_stored=self._indexes.add_pack,
             worker_init=worker_init,
         )
-        self._batches: Channel[_Batch] = Channel(monitor)
-        self._crew = Crew(
+        self._batches: WorkQueue[_QueuedBatch] = WorkQueue(monitor)
+        self._crew = WorkerPool(
             monitor,
             self._batches,
             self._chunk_worker,
@@ -188,7 +199,7 @@ class TreeWriter:
             worker_init=worker_init,
         )
         self._names: set[str] = set()
-        self._streams: list[StreamBuild] = []
+        self._streams: list[StreamState] = []
         self._reading = 0
         self._finished = False
         self._stats = WriteStats()
@@ -200,14 +211,14 @@ class TreeWriter:
     @property
     def buffer_bytes(self) -> int:
         """The most that the buffers can hold until the next `resize`."""
-        return self._buffers.most * self._batch_cost + self._packs.most * self._pack_cost
+        return self._buffers.capacity * self._batch_cost + self._packs.capacity * self._pack_cost
 
     def resize(self, memory: int) -> None:
         """From any thread: use so many bytes for buffers, but at least the minimum, and at most what it was
         given at first. Buffers beyond that are freed once their content is stored."""
         memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
         try:
-            counts = share_memory(memory, self._sizes, self._params, self._threads)
+            counts = divide_memory(memory, self._sizes, self._params, self._threads)
         except MemoryBudgetError:  # with small packs, half of the minimum is too little for reading
             counts = BufferCounts(batches=2, packs=2)
         self._buffers.resize(counts.batches)
@@ -282,7 +293,7 @@ class TreeWriter:
 
     # --- the stages -------------------------------------------------------------------------
 
-    def _begin(self, name: str, lane: str, size: int | None) -> StreamBuild:
+    def _begin(self, name: str, lane: str, size: int | None) -> StreamState:
         try:
             check_stream_name(name)
         except ValueError as error:
@@ -292,29 +303,29 @@ class TreeWriter:
                 raise InternalError(what=f'stream "{name}" was added twice, or to a finished tree')
             self._names.add(name)
             self._reading += 1
-        return StreamBuild(name=name, size=size, lane=lane)
+        return StreamState(name=name, size=size, lane=lane)
 
-    def _read(self, stream: StreamBuild, source: PageSource, runs: Sequence[Run]) -> None:
-        for found in read_cuts(source, runs, self._buffers, self._params, self._sizes.read_unit):
-            self._batches.put(_Batch(stream, stream.submitted, found))
+    def _read(self, stream: StreamState, source: PageSource, runs: Sequence[Run]) -> None:
+        for found in read_batches(source, runs, self._buffers, self._params, self._sizes.read_unit):
+            self._batches.put(_QueuedBatch(stream, stream.submitted, found))
             stream.submitted += 1
 
-    def _chunk_worker(self) -> Callable[[_Batch], None]:
+    def _chunk_worker(self) -> Callable[[_QueuedBatch], None]:
         compressor = Compressor()
 
-        def work(batch: _Batch) -> None:
+        def work(batch: _QueuedBatch) -> None:
             result = self._process(batch.cut, compressor)
             self._append(batch.stream, batch.sequence, result)
 
         return work
 
-    def _process(self, found: Cut, compressor: Compressor) -> Result:
+    def _process(self, found: ChunkedBuffer, compressor: Compressor) -> BatchResult:
         """Hash, claim and compress the chunks of one batch, whose frames may lie in its buffer."""
         key = self._repository.config.key
         chunks = found.chunks()
         ids = [chunk_id(chunk, key) for chunk in chunks]
         claims = self._broker.claim(ids) if ids else ()
-        effort = self._compression.effort(uploads_wait=self._lanes.waiting)
+        effort = self._compression.effort(uploads_wait=self._lanes.backlogged)
         frames = []
         size = dict.fromkeys(Claim, 0)
         for chunk, data, claim in zip(ids, chunks, claims, strict=True):
@@ -334,9 +345,9 @@ class TreeWriter:
                 new_chunks=len(frames),
             )
         )
-        return Result(found, b"".join(ids), frames)
+        return BatchResult(found, b"".join(ids), frames)
 
-    def _append(self, stream: StreamBuild, sequence: int, result: Result) -> None:
+    def _append(self, stream: StreamState, sequence: int, result: BatchResult) -> None:
         """Put results in order and append their frames to packs.
 
         `stream.appended` moves on only when a result's frames are in a pack, so one thread at a
@@ -371,7 +382,7 @@ class TreeWriter:
         streams, at = {}, 0
         for build, own in zip(self._streams, ids, strict=True):
             extents = join_zero_extents(build.extents(numbers[at : at + len(own)]))
-            streams[build.name] = Stream(name=build.name, size=build.size, extents=extents)
+            streams[build.name] = ManifestStream(name=build.name, size=build.size, extents=extents)
             at += len(own)
         manifest = Manifest(metadata=metadata, streams=streams, chunks=chunks)
         data = encode_manifest(manifest, self._repository.sealer)

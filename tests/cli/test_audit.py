@@ -139,7 +139,7 @@ def commands(group: click.Group, *above: str) -> Iterator[str]:
 
 def test_every_command_is_recorded_or_has_a_reason() -> None:
     assert sorted(commands(main)) == sorted(", ".join([*RECORDED, *UNRECORDED]).split(", "))
-    manual = (Path(__file__).parents[2] / "docs" / "users.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/guides/users.md").read_text()
     assert [action for action in RECORDED.values() if f"`{action}`" not in manual] == []
 
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from cw_snapshot.cli import shipped
 from cw_snapshot.cli.main import COMMANDS, main
 from cw_snapshot.cli.manual.completion import complete
-from cw_snapshot.cli.manual.known_names import Kind, known_names
+from cw_snapshot.cli.manual.known_names import NameKind, known_names
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 
@@ -72,7 +72,7 @@ def test_only_plain_names_reach_the_command_line(repository: Path, snapshot: str
 def test_a_file_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.mkfifo(tmp_path / "cluster")
     monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(tmp_path / "cluster"))
-    assert known_names(Kind.NODE, {}, timedelta(milliseconds=10)) == []
+    assert known_names(NameKind.NODE, {}, timedelta(milliseconds=10)) == []
     (tmp_path / "cluster").write_text("")  # ends the search
 
 

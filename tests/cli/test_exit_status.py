@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cw_snapshot.cli.base.command import Command
+from cw_snapshot.cli.base.command import CliCommand
 from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from tests.cli.conftest import Run
@@ -62,7 +62,7 @@ def explained(words: tuple[str, ...]) -> set[int]:
         made = found.get_command(context, word)
         assert made is not None
         found = made
-    assert isinstance(found, Command)
+    assert isinstance(found, CliCommand)
     return {0, 1, 2, *map(int, found.exit_codes)}
 
 

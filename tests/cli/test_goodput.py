@@ -183,5 +183,7 @@ _EDGES = ["0", "1", "9999", "365000d", "1ms", "0%", "100%", "off", "1h@1", "nan"
 def test_any_file_is_refused_or_gives_shares(values: dict[str, str], rest: str) -> None:
     with suppress(GoodputInputsError), pytest.MonkeyPatch.context() as patch:
         patch.setattr(models, "_SAMPLE", 1)
-        for result in models.compare(parse_inputs(lines({"work": "1d"} | values) + rest, Path("f")).fleet()):
+        for result in models.compare_strategies(
+            parse_inputs(lines({"work": "1d"} | values) + rest, Path("f")).fleet()
+        ):
             assert all(0 <= e.loss < 1 for e in (result.simulated, result.linear) if e)

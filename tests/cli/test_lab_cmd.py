@@ -11,14 +11,14 @@ import pytest
 
 from cw_snapshot.lab import labs
 from cw_snapshot.lab.labs import Lab
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.topology import LabTopology
 from tests.cli.conftest import Run
 
 
 def test_a_lab_that_goes_down_meanwhile(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Somebody else's, between the look at what labs there are and the look at its links."""
     monkeypatch.setattr(
-        labs, "every", lambda: [Lab(LabPlan("gone", nodes=2, nics=1, block=7), Path("/nowhere"))]
+        labs, "list_labs", lambda: [Lab(LabTopology("gone", nodes=2, nics=1, block=7), Path("/nowhere"))]
     )
     assert run("lab", "status", "--json").json["labs"] == []
 

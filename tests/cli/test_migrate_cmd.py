@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 
 
 @pytest.fixture(autouse=True)
 def job(state, ended_job):
-    ClusterJobs(state).save(ClusterJob("train", 0, ["n1", "n2"], ["x"], "2026-01-01T00:00:00+00:00"))
+    ClusterJobStore(state).save(ClusterJob("train", 0, ["n1", "n2"], ["x"], "2026-01-01T00:00:00+00:00"))
 
 
 @pytest.mark.parametrize(

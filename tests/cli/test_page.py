@@ -7,9 +7,9 @@ import time
 import pytest
 
 from cw_snapshot.cli.status_page.page import render
-from cw_snapshot.coordinator.inspect.overview import Overview
-from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, Verdict
-from cw_snapshot.coordinator.policy.jobs.state import Story
+from cw_snapshot.coordinator.inspect.overview import StatusOverview
+from cw_snapshot.coordinator.inspect.risk import JobOverview, Risk, RiskLevel, TimelineEvent
+from cw_snapshot.coordinator.policy.jobs.state import JobStats
 from tests.browser import chromium
 
 HOSTILE = "\"'></title></svg></script><img src=x onerror=window.hit=1><script>window.hit=1</script>&lt;<!--"
@@ -35,14 +35,16 @@ def page(folder, text, jobs=4, age=0):
     """A page with every kind of element, and `text` in every field."""
     now, verdicts = time.time() - age, []
     for n in range(jobs):
-        job = JobFacts(f"{text}-{n}.", "running", now - 999, nodes=[text], command=text, labels=text)
-        job.story = Story(policy=text, failing={text: text})
-        job.snapshots = [Event(text, "snapshot", now - 500, "ok", 0.03, 1 << 30, 1 << 20, text)]
+        job = JobOverview(f"{text}-{n}.", "running", now - 999, nodes=[text], command=text, labels=text)
+        job.story = JobStats(policy=text, failing={text: text})
+        job.snapshots = [TimelineEvent(text, "snapshot", now - 500, "ok", 0.03, 1 << 30, 1 << 20, text)]
         outcomes = ("ok", text, "running")[: 2 if n else 3]
-        job.operations = [Event(text, text, now - 99, outcome, seen=9, text=text) for outcome in outcomes]
-        verdicts.append(Verdict(job, Level(n % 4), [text], 500))
+        job.operations = [
+            TimelineEvent(text, text, now - 99, outcome, seen=9, text=text) for outcome in outcomes
+        ]
+        verdicts.append(Risk(job, RiskLevel(n % 4), [text], 500))
     path = folder / "page.html"
-    path.write_bytes(render(Overview(text, text, now, True, verdicts, [text] * 5, text)))
+    path.write_bytes(render(StatusOverview(text, text, now, True, verdicts, [text] * 5, text)))
     return path.as_uri()
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Memory
-from cw_snapshot.coordinator.policy.runner import only_runner
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, StateStore
+from cw_snapshot.coordinator.policy.runner import runner_lock
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.snapshot.kernel import procfs
 from tests.cli.conftest import Run
@@ -46,10 +46,10 @@ def job(state: Path, ended_job: JobRecord) -> str:
         boot=procfs.boot_id(),
     )
     JobStore(state).save(record)
-    memory = JobMemory()
+    memory = PolicyJobState()
     for pause in (0.1, 0.3):
-        memory.story.took("S", 1.0, pause, 5.0)
-    Memory(state, procfs.boot_id()).save("llama", memory, Now.read())
+        memory.story.record_take("S", 1.0, pause, 5.0)
+    StateStore(state, procfs.boot_id()).save("llama", memory, Instant.now())
     return "llama"
 
 
@@ -83,7 +83,7 @@ def test_explain_tells_why_nothing_will_happen(
     assert "when the runner gets SIGUSR1" in done.out
     assert "time limit is not known" in done.out
     assert "no runner is active here" in done.err
-    with only_runner(state):
+    with runner_lock(state):
         assert "no runner" not in run("policy", "explain", policy).err
 
 
@@ -98,7 +98,7 @@ def test_without_jobs(run: Run, policy: str, snapshot: str) -> None:
 
 
 def test_a_second_runner_refuses(run: Run, policy: str, state: Path, snapshot: str) -> None:
-    with only_runner(state):
+    with runner_lock(state):
         assert run("policy", "run", policy).code == 3
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli.base.command import Context
+from cw_snapshot.cli.base.command import CommandContext
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
 
@@ -47,8 +47,8 @@ def test_a_command_with_control_characters(run: Run, state: Path, ended_job: Job
 def test_jobs_on_nodes_that_can_not_be_asked(run: Run, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CW_SNAPSHOT_CLUSTER", raising=False)
     for name in ("one", "two"):
-        ClusterJobs(state).save(ClusterJob(name, 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00"))
-    ClusterJobs(state).save(
+        ClusterJobStore(state).save(ClusterJob(name, 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00"))
+    ClusterJobStore(state).save(
         ClusterJob("stopped", 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00", stopped=True)
     )
     done = run("ps")
@@ -67,10 +67,10 @@ def test_a_stopped_job_may_run_again(
     run: Run, state: Path, monkeypatch: pytest.MonkeyPatch, told: wire.JobFacts.State, state_of_job: str
 ) -> None:
     """Another machine may have brought it back."""
-    ClusterJobs(state).save(
+    ClusterJobStore(state).save(
         ClusterJob("one", 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00", stopped=True)
     )
-    monkeypatch.setattr(Context, "cluster", lambda _: None)
-    monkeypatch.setattr(jobs, "trees_of", lambda *_: {0: wire.JobFacts(state=told)})
+    monkeypatch.setattr(CommandContext, "cluster", lambda _: None)
+    monkeypatch.setattr(jobs, "tree_states", lambda *_: {0: wire.JobFacts(state=told)})
     (found,) = run("ps", "--all", "--json").json["cluster_jobs"]
     assert found["state"] == state_of_job

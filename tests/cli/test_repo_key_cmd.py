@@ -18,8 +18,8 @@ PLANTED = "Hunter2-Hunter2"
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    quick = keys.Effort(memory_kib=8, passes=1, lanes=1)
-    monkeypatch.setattr(keys, "Effort", lambda: quick)
+    quick = keys.Argon2Cost(memory_kib=8, passes=1, lanes=1)
+    monkeypatch.setattr(keys, "Argon2Cost", lambda: quick)
 
 
 @pytest.fixture

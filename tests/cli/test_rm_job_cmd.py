@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.jobs import removal
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from tests.cli.conftest import Run
 
 
@@ -23,7 +23,7 @@ def test_only_the_option_removes_a_job(run: Run, ended_job: JobRecord, snapshot:
     assert mistaken.code == 6 and "rm --job done" in mistaken.err
     assert run("rm").code == run("rm", "best", "--job", "done").code == run("rm", "--job", "..").code == 2
     assert run("rm", "--job", "done", "--job", "llama").code == 6
-    with exclusive(JobStore(state).lock_path("done"), "done"):
+    with job_lock(JobStore(state).lock_path("done"), "done"):
         assert run("rm", "--job", "done").code == 3
     assert Path(ended_job.log).exists()
     assert run("rm", "--job", "done").code == 0
@@ -43,7 +43,7 @@ def test_a_user_leaves_the_logs_of_the_ids_earlier_owner(ended_job: JobRecord, s
 
 
 def test_jobs_expire_by_their_end(ended_job: JobRecord, state: Path) -> None:
-    settings, jobs, day = Settings(state), ClusterJobs(state), 86400
+    settings, jobs, day = Settings(state), ClusterJobStore(state), 86400
     assert settings.keep_ended_jobs_for is None
     jobs.save(ClusterJob("stopped", 0, ["n1"], [], "", stopped=True))
     jobs.save(ClusterJob("runs", 0, ["n1"], [], ""))
@@ -54,7 +54,7 @@ def test_jobs_expire_by_their_end(ended_job: JobRecord, state: Path) -> None:
     assert (JobStore(state).names(), jobs.names()) == ([], ["runs"])
 
 
-@pytest.mark.parametrize("name", [PROMISE, FOOTPRINT])
+@pytest.mark.parametrize("name", [PREPARED_FILE, FOOTPRINT_FILE])
 def test_what_a_move_has_left_stays(run: Run, ended_job: JobRecord, state: Path, name: str) -> None:
     (left := JobStore(state).folder("done") / name).write_text("{}")
     refused = run("rm", "--job", "done")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.cli.conftest import Run
 from tests.cli.test_help import NAMES
 
@@ -40,7 +40,7 @@ def test_help_completion_and_ps_are_light() -> None:
 
 @pytest.mark.usefixtures("ended_job", "run")
 def test_ps_with_a_job_on_nodes(state: Path) -> None:
-    ClusterJobs(state).save(ClusterJob("far", 0, ["n1"], ["train"], "2026-01-02T03:04:05+00:00"))
+    ClusterJobStore(state).save(ClusterJob("far", 0, ["n1"], ["train"], "2026-01-02T03:04:05+00:00"))
     assert modules_after(["ps"]) & {"numpy", "boto3", "grpc"} == {"grpc"}
 
 

@@ -10,14 +10,22 @@ import pytest
 
 from cw_snapshot.cli.base.take_output import print_tree_plan, print_tree_report
 from cw_snapshot.cli.take_cmd import pause_warning
-from cw_snapshot.coordinator.node.operations.take_report import Collapsing, TreeReport
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.node.operations.take_report import CollapseReport, TreeTakeReport
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.snapshot.cost.collapse import Collapse
-from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts, Pace, PauseParts, Prediction, Rates, predict
+from cw_snapshot.snapshot.cost.collapse import CollapseResult
+from cw_snapshot.snapshot.cost.predict import (
+    Calibration,
+    ForkSize,
+    MeasuredRates,
+    PauseParts,
+    Prediction,
+    TreeSize,
+    predict,
+)
 from tests.cli.conftest import Run
 
-FACTS = JobFacts(
+FACTS = TreeSize(
     processes=2,
     threads=4,
     descriptors=20,
@@ -28,8 +36,8 @@ FACTS = JobFacts(
     shared_bytes=128 << 20,
     carried_bytes=0,
 )
-RATES = Rates(256 << 20, "earlier takes of this job", stored_share=0.25)
-PREDICTED = predict(FACTS, Pace(cores=2, measured=True), RATES)
+RATES = MeasuredRates(256 << 20, "earlier takes of this job", stored_share=0.25)
+PREDICTED = predict(FACTS, Calibration(cores=2, measured=True), RATES)
 
 
 def at(seconds: float) -> Prediction:
@@ -46,8 +54,8 @@ def test_a_pause_far_from_the_prediction() -> None:
 
 
 def test_a_plan_shows_the_parts(capsys: pytest.CaptureFixture[str]) -> None:
-    would = Collapsing(Collapse(candidates=512, growth_bytes=3 << 20, seconds=2.7), 0.3, 0.1)
-    print_tree_plan(TreeReport("llama", predicted=PREDICTED, collapsing=would))
+    would = CollapseReport(CollapseResult(candidates=512, growth_bytes=3 << 20, seconds=2.7), 0.3, 0.1)
+    print_tree_plan(TreeTakeReport("llama", predicted=PREDICTED, collapsing=would))
     out = capsys.readouterr().out
     for text in (
         "2 processes",
@@ -70,11 +78,11 @@ def test_a_plan_shows_the_parts(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_a_report_compares(capsys: pytest.CaptureFixture[str]) -> None:
-    report = TreeReport("llama", snapshot="S", pause_seconds=0.3, predicted=at(0.25), durable_seconds=7.0)
-    done = Collapse(
+    report = TreeTakeReport("llama", snapshot="S", pause_seconds=0.3, predicted=at(0.25), durable_seconds=7.0)
+    done = CollapseResult(
         candidates=3, collapsed=1, failed=Counter(EINVAL=2), stopped="memory is short", seconds=1.0
     )
-    report.collapsing = Collapsing(done, 0.4, 0.25)
+    report.collapsing = CollapseReport(done, 0.4, 0.25)
     print_tree_report(report)
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert ["pause", "300", "ms", "predicted", "250", "ms"] in lines
@@ -110,7 +118,7 @@ def test_of_a_job_that_has_ended(run: Run, ended_job: JobRecord) -> None:
 
 def test_what_is_for_one_node(run: Run, state: Path) -> None:
     job = ClusterJob("llama", 0, ["n1", "n2"], ["train"], "2026-01-02T03:04:05+00:00")
-    ClusterJobs(state).save(job)
+    ClusterJobStore(state).save(job)
     done = run("take", "llama", "--collapse")
     assert done.code == 2
     assert "nodes of a cluster" in done.err

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.cli import user_service
 from cw_snapshot.cli.base import user_client, user_limits
-from cw_snapshot.cli.base.user_rules import Request, check
+from cw_snapshot.cli.base.user_rules import UserRequest, check
 from cw_snapshot.cli.main import main
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 
@@ -57,7 +57,7 @@ _VALUE = st.recursive(
 def test_any_request_is_read_or_refused(words: object, environment: object, noise: bytes) -> None:
     for data in (json.dumps({"words": words, "environment": environment}).encode(), noise, b"[" * 9999):
         with suppress(CwError):
-            check(main, Request.parse(data).words, ["al"], nodes=False)
+            check(main, UserRequest.parse(data).words, ["al"], nodes=False)
 
 
 def test_a_request_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,7 +74,10 @@ def test_a_client_that_reads_nothing_does_not_hold_a_take() -> None:
     child = os.posix_spawn(words[0], words, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, writer, 1)])
     os.close(writer)
     with ours, client, os.fdopen(reader):
-        assert user_service.Relay(ours, child, {reader: user_client.STDOUT}, may_wait=False).until_end() == 7
+        assert (
+            user_service.OutputRelay(ours, child, {reader: user_client.STDOUT}, may_wait=False).until_end()
+            == 7
+        )
 
 
 @pytest.mark.parametrize(("may_wait", "size", "status"), [(True, 9 << 20, b"x3"), (False, 1 << 20, b"x0")])
@@ -88,7 +91,7 @@ def test_a_client_that_stops_reading_is_given_up_and_told(
     os.close(writer)
     with client, os.fdopen(reader):
         with ours:
-            relay = user_service.Relay(ours, child, {reader: user_client.STDOUT}, may_wait=may_wait)
+            relay = user_service.OutputRelay(ours, child, {reader: user_client.STDOUT}, may_wait=may_wait)
             relay.finish(relay.until_end())
         *_, text, last = iter(lambda: client.recv(1 << 16), b"")
     assert b"limit on time that a client reads nothing" in text and last == status

@@ -24,14 +24,17 @@ class Pods(Cluster):
 
     def _serve(self, node) -> Agent:
         """Restart a node's agent with a folder for standbys, the repository and the cluster."""
-        pid = agents.running(self.lab.folder, node)
+        pid = agents.agent_pid(self.lab.folder, node)
         with open(f"/proc/{pid}/cmdline") as file:  # noqa: PTH123
             options = file.read().partition("\0agent\0")[2].split("\0")[:-1]
         os.kill(pid, signal.SIGKILL)
-        listeners = [*namespaces.entering(node.namespace), "ss", "-Htuln"]
+        listeners = [*namespaces.command_prefix(node.namespace), "ss", "-Htuln"]
         eventually("it is gone", lambda: not alive(pid) and not namespaces.run(listeners))
         return Agent(
-            self.engine, *options, name=node.name, program=[*namespaces.entering(node.namespace), COMMAND]
+            self.engine,
+            *options,
+            name=node.name,
+            program=[*namespaces.command_prefix(node.namespace), COMMAND],
         )
 
     def network(self) -> tuple[str, str]:

@@ -42,9 +42,9 @@ def be_attendant(connection: socket.socket) -> None:
     if kind in ("take", "restore"):
         from cw_snapshot.coordinator.node.operations import restore, take
 
-        work = take.TakeWork if kind == "take" else restore.RestoreWork
-        do = work.do
-        work.do = lambda self, phase: (do(self, phase), strike(f"{kind}:{phase}"))[0]
+        work = take.TakeParticipant if kind == "take" else restore.RestoreParticipant
+        do = work.run_phase
+        work.run_phase = lambda self, phase: (do(self, phase), strike(f"{kind}:{phase}"))[0]
     from cw_snapshot.coordinator.standby import attendant
 
     attendant.main(connection)

@@ -26,8 +26,8 @@ def test_the_new_container_keeps_what_its_hooks_wrote(
     old = start(podman, "echo mine > /opt/f", options=like_nvidia(tmp_path))
     with monkeypatch.context() as patch:
         if carried:
-            patch.setattr(changes_take, "of_hooks", lambda *_: ())
-            patch.setattr(areas, "is_hooks_folder", lambda _: False)
+            patch.setattr(changes_take, "written_by_hooks", lambda *_: ())
+            patch.setattr(areas, "is_hook_folder", lambda _: False)
         stored = take(old)
     listed = stored.streams[LIST].parts[0][1]
     assert {word in listed for word in (b"nvct-params", b"ld.so.cache", b"nvcr", b"libnvidia")} == {carried}

@@ -15,13 +15,13 @@ import pytest
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError, RestoredChanges
 from cw_snapshot.snapshot.files.container.changes_take import ChangesNotCarriedError, TakenChanges
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.comparison import decide_all
-from cw_snapshot.snapshot.files.restore.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.findings import refusals
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, resolve, stat_path
 from cw_snapshot.snapshot.runtimes import lookup
 from tests.containers.runtimes import Box, Bubblewrap, Podman, Runtime
 
@@ -66,9 +66,9 @@ def root_of(box: Box) -> ContainerRoot:
 @dataclass
 class Stored:
     metadata: dict
-    streams: dict[str, CarriedBytes]
+    streams: dict[str, FileContents]
 
-    def pour(self, record: FileRecord, fd: int) -> None:
+    def restore_pages(self, record: FileRecord, fd: int) -> None:
         os.ftruncate(fd, self.streams[record.carried].size)
         for offset, data in self.streams[record.carried].parts:
             os.pwrite(fd, data, offset)
@@ -83,7 +83,7 @@ class Stored:
 def take(box: Box, meanwhile: Callable[[], object] = str, mapped: tuple[str, ...] = ()) -> Stored:
     time.sleep(0.05)  # younger files are never read ahead
     changes = TakenChanges(root_of(box))
-    changes.read_ahead(mapped)
+    changes.prefetch(mapped)
     meanwhile()
     changes.wait(lambda: timedelta.max)
     changes.close()
@@ -105,15 +105,15 @@ def test_every_kind_of_change_comes_back(podman: Podman) -> None:
 
 def test_the_pause_reads_only_what_may_have_changed(podman: Podman, monkeypatch: pytest.MonkeyPatch) -> None:
     old = start(podman, "cd /opt; for f in same edited gone mapped /dev/shm/memory; do echo 1 > $f; done")
-    read, real = [], CarriedBytes.read
+    read, real = [], FileContents.read
 
-    def counted(path: Path, size: int, **more: object) -> CarriedBytes:
+    def counted(path: Path, size: int, **more: object) -> FileContents:
         read.append(path.readlink().name)
         return real(path, size, **more)
 
     def meanwhile() -> None:
         sh(old, "cd /opt; touch -r edited new; echo 2 > edited; touch -r new edited; rm gone")
-        monkeypatch.setattr(CarriedBytes, "read", counted)
+        monkeypatch.setattr(FileContents, "read", counted)
 
     stored, listing = take(old, meanwhile, ("/opt/mapped",)), sh(old, LISTING)
     assert sorted(read) == ["edited", "mapped", "memory", "new"]
@@ -136,7 +136,7 @@ def test_limits_and_losses_are_named_beforehand(podman: Podman, monkeypatch: pyt
     (loss,) = TakenChanges(root_of(box)).preflight()
     assert loss.evidence == "/opt/m/1: it loses its setuid or setgid bit"
     take(box).into(new := start(podman)).end(went=True)
-    assert look("/opt/m/1", root_of(new)).st_mode == 0o100755
+    assert stat_path("/opt/m/1", root_of(new)).st_mode == 0o100755
     for limit, value, where in (("MOST_ENTRIES", 80, "/opt/m"), ("MOST_BYTES", 2 << 20, "/big")):
         with monkeypatch.context() as patch:
             patch.setattr(changes_take, limit, value)
@@ -186,7 +186,7 @@ def test_nothing_is_written_into_volumes_or_through_links(podman: Podman, tmp_pa
         FileRecord(0, path, os.O_WRONLY | os.O_APPEND, 0, 0, (tmp_path / "f").stat().st_mode)
         for path in paths
     ]
-    assert {d.act for d in decide_all(logs, FilePolicy.REWIND, root=root)} == {Act.REFUSE}
+    assert {d.act for d in decide_all(logs, FilePolicy.REWIND, root=root)} == {FileAction.REFUSE}
     assert resolve("/opt/b/f", root) == "/mnt/f"
     with pytest.raises(ForeignLinkError):
         resolve("/proc/1/root/mnt", root)

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access.rights import of_process
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.network.netns import network_of
-from cw_snapshot.snapshot.restore.target import ContainerLanding, PlaceholderUnusableError
+from cw_snapshot.snapshot.restore.target import ContainerTarget, PlaceholderUnusableError
 from cw_snapshot.snapshot.runtimes import lookup
 from tests import fake_gpu
 from tests.build import compile_c
@@ -218,11 +218,11 @@ def test_containers_that_do_not_fit_are_refused(engine: Engine, podman: Podman) 
     other = podman.run(WAITS, image=OTHER_IMAGE, options=["--cap-drop=chown"])
     refused(engine, [*into(other), "--trust"], "another image", "lacks the capabilities 0x1 ")
     with pytest.raises(PlaceholderUnusableError, match="SOCK_SEQPACKET"):
-        ContainerLanding(
+        ContainerTarget(
             Placeholder(other.pid, procfs.read_stat(other.pid).starttime, tether=1), {}
         ).findings()
     with pytest.raises(PlaceholderUnusableError, match="it has ended"):
-        ContainerLanding(Placeholder(other.pid, starttime=1), {})
+        ContainerTarget(Placeholder(other.pid, starttime=1), {})
     demoted = start(podman, [*as_user(1000), *WAITS])
     eventually("it waits", lambda: procfs.read_stat(demoted.pid).comm == "sleep")
     refused(engine, [*into(demoted), "--trust"], "the job has uid 0, the container 1000")

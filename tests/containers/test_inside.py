@@ -63,7 +63,10 @@ def test_doctor_does_not_blame_the_kernel_for_a_default_container(podman, engine
 
 
 def test_the_root_of_a_user_namespace_is_not_root():
-    check = "from cw_snapshot.snapshot.preflight.machine.machine_checks import check_root; print(check_root().what)"
+    check = (
+        "from cw_snapshot.snapshot.preflight.machine.machine_checks import check_root\n"
+        "print(check_root().what)"
+    )
     assert "in a user namespace" in run("unshare", "--map-root-user", sys.executable, "-c", check)
 
 

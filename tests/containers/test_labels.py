@@ -72,7 +72,7 @@ def test_a_start_and_doctor_say_it_beforehand(
         (attributes := tmp_path / f"proc/{pid}/attr/apparmor").mkdir(parents=True)
         (attributes / "current").write_text(label)
     monkeypatch.setattr(lsm, "_ROOT", tmp_path)
-    monkeypatch.setattr(namespaces, "inside", lambda: False)
+    monkeypatch.setattr(namespaces, "running_in_container", lambda: False)
     monkeypatch.setattr(machine_checks, "check_criu", list)
     begun = StartFacts({}, gpu=False, container=lookup.of_pid(box.pid), placeholder=box.pid)
     for found in (start_rules.findings(begun), machine_checks.all_checks()):
@@ -88,14 +88,14 @@ def test_no_label_of_the_old_node_stays_in_the_images(engine: Engine) -> None:
     folder = next((engine.folder / "exported").rglob("inventory.img")).parent
     (table,), (core,) = folder.glob("fdinfo-*.img"), folder.glob("core-*.img")
 
-    def tightened(label: lsm.Label | None) -> tuple[str, set[str]]:
+    def tightened(label: lsm.SecurityLabel | None) -> tuple[str, set[str]]:
         confinement.tighten(folder, rights.of_process(os.getpid()), [], label)
         sockets = {one.xattr_security_selinux for one in images.load(table, "fdinfo", "fdinfo_entry")}
         return images.load(core, "core", "core_entry")[0].thread_core.creds.lsm_profile, sockets - {""}
 
     (folder / "apparmor.img").touch()
-    assert tightened(lsm.Label(lsm.SELINUX, "u:r:t:s0:c1")) == ("u:r:t:s0:c1", {"u:r:t:s0:c1"})
-    assert tightened(lsm.Label(lsm.APPARMOR, PROFILE)) == (PROFILE, set())
+    assert tightened(lsm.SecurityLabel(lsm.SELINUX, "u:r:t:s0:c1")) == ("u:r:t:s0:c1", {"u:r:t:s0:c1"})
+    assert tightened(lsm.SecurityLabel(lsm.APPARMOR, PROFILE)) == (PROFILE, set())
     assert tightened(None) == ("", set())
     assert not images.load(folder / "inventory.img", "inventory", "inventory_entry")[0].HasField("lsmtype")
     assert not (folder / "apparmor.img").exists()

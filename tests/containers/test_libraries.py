@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.files.container.standby_libraries import RestoredLibraries
+from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
 from cw_snapshot.snapshot.files.library_builds import LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
@@ -90,7 +90,7 @@ def test_jobs_of_releases_without_builds(engine: Engine, podman: Podman) -> None
 
     # Their own snapshots carry nothing, and must not be led to a build that another snapshot has brought.
     record, current = FileRecord(1, "/cws/libcwnccl.so", 0, 0, 0, 0), Path(agent.folder, "builds/current")
-    found = RestoredLibraries({}, [record], ContainerRoot(new.pid), engine.state / "standbys/builds")
+    found = RestoredStandbyLibraries({}, [record], ContainerRoot(new.pid), engine.state / "standbys/builds")
     assert found.moved == {record.path: f"/cws/builds/{current.readlink()}/libcwnccl.so"}
     assert not found.supplied and len(builds(agent)) == 3
 

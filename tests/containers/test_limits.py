@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.container_limits import ContainerRoom
+from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from tests.containers.runtimes import Podman
@@ -44,4 +44,4 @@ def test_a_group_that_was_removed_with_its_container(
     groups = [MemoryGroup(place, 1 << 30, 0, 0, 0, True) for place in (str(tmp_path / "gone"), "the machine")]
     monkeypatch.setattr(cgroups, "memory_groups", lambda _: groups)
     monkeypatch.setattr(cgroups, "machine", lambda: MemoryGroup("the machine", 1 << 30, 0, 0, kills, True))
-    assert ("ran out of memory" in str(ContainerRoom(os.getpid()).cause())) == bool(kills)
+    assert ("ran out of memory" in str(ContainerLimits(os.getpid()).failure_cause())) == bool(kills)

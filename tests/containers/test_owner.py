@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from tests.containers.runtimes import Runtime
 from tests.containers.standbys import COUNT, Agent, counts
 from tests.engine import Engine
@@ -39,7 +39,7 @@ sys.exit(main.run())"""
 def test_an_owners_containers_leave_room_for_others(engine: Engine, podman: Runtime) -> None:
     engine.environment["CW_SNAPSHOT_USER_JOBS"] = "1"
     agent = Agent(engine, program=(sys.executable, "-c", SMALL_AGENT))
-    with exclusive(engine.store.lock_path("nobody.first"), "nobody.first"):
+    with job_lock(engine.store.lock_path("nobody.first"), "nobody.first"):
         first = agent.run(podman, "nobody.first", COUNT, user=65534, name="first")
         first.await_log("waiting")
         second = agent.run(podman, "nobody.second", COUNT, user=65534, name="second")

@@ -23,31 +23,36 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeWork
-from cw_snapshot.coordinator.node.operations.participant import Workplace
-from cw_snapshot.coordinator.node.worker import Worker
+from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
+from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.worker import OperationWorker
 from cw_snapshot.coordinator.operations import failures
-from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
-from cw_snapshot.coordinator.operations.phase_driver import Conductor
+from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
+from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, Barrier, Member, Outcome, Phase
-from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
-from cw_snapshot.coordinator.protocol.transport import Arrived, Ended
+from cw_snapshot.coordinator.protocol.barrier import (
+    GPU_TAKE,
+    Barrier,
+    BarrierOutcome,
+    BarrierParticipant,
+    Phase,
+)
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.coordinator.protocol.transport import InboxMessage, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel import procfs, tree
+from cw_snapshot.snapshot.kernel import process_info, procfs, tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.restore import gpu_restore
 from cw_snapshot.snapshot.take import gpu_take
-from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.timing import PauseTimes
 from tests import fake_gpu
 from tests.engine import eventually
@@ -63,7 +68,7 @@ class DumpRefusedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class WithoutCriu(NodeTake):
+class WithoutCriu(TreeTake):
     """A take that leaves no snapshot."""
 
     def open(self) -> None:
@@ -75,7 +80,7 @@ class WithoutCriu(NodeTake):
         self._stopped = True
 
     def skeleton(self) -> None:
-        if pids := CudaBackend.find(preflight.gather(self.tree)):
+        if pids := CudaBackend.find(process_info.gather(self.tree)):
             raise DumpRefusedError(evidence=[f"pid {pid}" for pid in pids])
 
     def shadow(self) -> None:
@@ -87,15 +92,15 @@ class WithoutCriu(NodeTake):
         self.end()
 
 
-class Take(GpuNodeTake, WithoutCriu):
+class Take(GpuTreeTake, WithoutCriu):
     """What is tested: the GPU's part around that."""
 
 
-class Work(GpuTakeWork):
+class Work(GpuTakeParticipant):
     """A node's part of the take."""
 
     def _preflight(self) -> dict[str, Any]:
-        limits = deadlines.take_limits(deadlines.JobSize(1, 0), timedelta(seconds=60), stop=False)
+        limits = deadlines.take_limits(deadlines.DeadlineInputs(1, 0), timedelta(seconds=60), stop=False)
         name = f"gpus-{self._root}"
         self._node = Take(tree.find(self._root), criu=find_criu(), name=name, limits=limits)
         return {}
@@ -104,25 +109,25 @@ class Work(GpuTakeWork):
         return {}
 
 
-class Wires(NodeLinks):
+class Wires(AgentTransport):
     """To workers that are threads of ours."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
-        self.inbox: queue.Queue[Arrived] = queue.Queue()
-        self.theirs: dict[str, Frames] = {}
-        self._ours: dict[str, Frames] = {}
+        self.inbox: queue.Queue[InboxMessage] = queue.Queue()
+        self.theirs: dict[str, FramedSocket] = {}
+        self._ours: dict[str, FramedSocket] = {}
         for node in nodes:
             ours, theirs = socket.socketpair()
-            self._ours[node], self.theirs[node] = Frames(ours), Frames(theirs)
-            threading.Thread(target=self._listen, args=(node,), daemon=True).start()
+            self._ours[node], self.theirs[node] = FramedSocket(ours), FramedSocket(theirs)
+            threading.Thread(target=self._read_stream, args=(node,), daemon=True).start()
 
-    def _listen(self, node: str) -> None:
+    def _read_stream(self, node: str) -> None:
         while (message := self._ours[node].receive(wire.FromNode())) is not None:
-            self.inbox.put(Arrived(node, answer_of(message.vote, node)))
-        self.inbox.put(Arrived(node, Ended(None)))
+            self.inbox.put(InboxMessage(node, answer_of(message.vote, node)))
+        self.inbox.put(InboxMessage(node, StreamEnded(None)))
         self._ours[node].close()
 
-    def tell(self, phase: Phase) -> None:
+    def send_phase(self, phase: Phase) -> None:
         self._send(wire.ToNode(command=wire.Command(epoch=1, phase=phase)))
 
     def finish(self, *, durable: bool) -> None:
@@ -221,7 +226,7 @@ class GpuNodes:
             worker.start()
         barrier = Barrier(1, self._nodes, GPU_TAKE)
         limits = deadlines.take_phases(timedelta(seconds=60), gpu=True)
-        conductor = Conductor(barrier, wires, limits, lambda *_: None)
+        conductor = PhaseDriver(barrier, wires, limits, lambda *_: None)
 
         def before(phase: Phase) -> None:
             if phase in faults:
@@ -232,20 +237,20 @@ class GpuNodes:
                 kill_cw_gpu()
 
         done = conductor.run(before)
-        if barrier.outcome is Outcome.DONE:
+        if barrier.outcome is BarrierOutcome.DONE:
             wires.finish(durable=True)
-        done.silent = conductor.settle(timedelta(seconds=60))
+        done.silent = conductor.wait_for_participants(timedelta(seconds=60))
         for worker in workers:
             worker.join()
-        if barrier.outcome is not Outcome.DONE:
-            raise failures.of_take(done)
-        failures.refuse_harm(done, "that was taken")
+        if barrier.outcome is not BarrierOutcome.DONE:
+            raise failures.take_error(done)
+        failures.raise_if_harmed(done, "that was taken")
 
-    def _work(self, node: str, root: int, frames: Frames) -> None:
-        worker = Worker(frames, Member(1, node, GPU_TAKE))
+    def _work(self, node: str, root: int, frames: FramedSocket) -> None:
+        worker = OperationWorker(frames, BarrierParticipant(1, node, GPU_TAKE))
         nothing = partial(pytest.fail, "nothing is stored")
-        place = Workplace(Settings(), JobStore(self.folder), nothing, worker.broker, worker.progress)
-        work = Work(TakeOrder("gpus", root=root, gpu=True), place)
+        place = OperationContext(Settings(), JobStore(self.folder), nothing, worker.broker, worker.progress)
+        work = Work(NodeTakeRequest("gpus", root=root, gpu=True), place)
         try:
             worker.run(work)
         except CwError as error:

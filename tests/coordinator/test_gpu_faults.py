@@ -29,7 +29,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuMemoryGoneError
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.coordinator.gpu_nodes import GpuNodes, Take, installed, kill_cw_gpu, lives, lost, violations
 from tests.engine import COMMAND, eventually
 from tests.fake_gpu import GPU
@@ -187,7 +187,7 @@ sed -n "$((at < {len(answers)} ? at : {len(answers)}))p" {said}
 
 
 def take_of(node: GpuNodes, name: str = "first") -> Take:
-    limits = deadlines.take_limits(deadlines.JobSize(1, 0), timedelta(seconds=60), stop=False)
+    limits = deadlines.take_limits(deadlines.DeadlineInputs(1, 0), timedelta(seconds=60), stop=False)
     root = procfs.read_stat(node.pids[0]).ppid
     return Take(tree.find(root), criu=find_criu(), name=f"{name}-{root}", limits=limits)
 
@@ -229,7 +229,7 @@ def test_a_job_that_somebody_stops_on_the_way_back(node: GpuNodes) -> None:
     """It is told as stopped, not as lost, and goes on when it may, also when we are gone."""
     taking = stopped(node)
     taking._gpu.close(timedelta(seconds=10))
-    NodeTake.go(taking)
+    TreeTake.go(taking)
     os.kill(node.pids[0], signal.SIGSTOP)
     taking.release()
     taking.end()
@@ -346,17 +346,17 @@ def test_a_rescue_that_is_not_needed(node: GpuNodes) -> None:
 @pytest.mark.timeout(60)
 def test_a_signal_before_calls_go_on(node: GpuNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The guard lives as long as we do: cw-gpu must not be left to wait for its end."""
-    step = CudaBackend._failure
+    step = CudaBackend._try_step
 
     def interrupted(hold: CudaBackend, name: str, limit: timedelta) -> list[str]:
         if name != "back":
             return step(hold, name, limit)
-        monkeypatch.setattr(CudaBackend, "_failure", step)
+        monkeypatch.setattr(CudaBackend, "_try_step", step)
         raise InterruptedBySignalError(name="SIGINT")
 
     taking = stopped(node)
-    taking._gpu.guarded_by(os.getpid())
-    monkeypatch.setattr(CudaBackend, "_failure", interrupted)
+    taking._gpu.set_guard(os.getpid())
+    monkeypatch.setattr(CudaBackend, "_try_step", interrupted)
     with pytest.raises(InterruptedBySignalError):
         taking.go()
     taking.abort()
@@ -375,5 +375,5 @@ def test_a_driver_that_does_not_close_the_gpu(node: GpuNodes, monkeypatch: pytes
 
 def test_the_coordinator_waits_for_gpus_that_come_back() -> None:
     """Else it would tell that the job runs on while its memory is still on the host."""
-    assert deadlines.undone(gpu=True) > deadlines.take_phases(timedelta(seconds=5), gpu=True)[Phase.HOLD]
-    assert deadlines.undone(gpu=False) == deadlines.GIVE_UP
+    assert deadlines.undo_limit(gpu=True) > deadlines.take_phases(timedelta(seconds=5), gpu=True)[Phase.HOLD]
+    assert deadlines.undo_limit(gpu=False) == deadlines.GIVE_UP

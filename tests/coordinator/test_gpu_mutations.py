@@ -17,7 +17,7 @@ import pytest
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.files.restore.rules import Decision, FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -25,9 +25,9 @@ from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.restore import gpu_restore
-from cw_snapshot.snapshot.restore.gpu_restore import GpuNodeRestore, GpuNotRestoredError
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
-from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.restore.gpu_restore import GpuNotRestoredError, GpuTreeRestore
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from tests import fake_gpu
 from tests.build import compile_c
 from tests.coordinator.gpu_nodes import GpuNodes, installed, kill_cw_gpu, lives, violations
@@ -70,13 +70,13 @@ def whole(nodes: GpuNodes) -> None:
 
 def a_take(stage: Stage, nodes: GpuNodes) -> None:
     refused: list[str] = []
-    step = CudaBackend._failure
+    step = CudaBackend._try_step
 
     def noted(hold: CudaBackend, name: str, limit: timedelta) -> list[str]:
         refused.extend(evidence := step(hold, name, limit))
         return evidence
 
-    stage.patch.setattr(CudaBackend, "_failure", noted)
+    stage.patch.setattr(CudaBackend, "_try_step", noted)
     nodes.take()
     assert not refused, refused
     whole(nodes)
@@ -136,16 +136,16 @@ esac
     a_take(stage, nodes)
 
 
-class WithoutImages(NodeRestore):
+class WithoutImages(TreeRestore):
     """The rest of a restore: of processes that criu has left stopped."""
 
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
-    ) -> tuple[list[Finding], list[Decision]]:
+    ) -> tuple[list[Finding], list[FileDecision]]:
         return [], []
 
 
-class Restore(GpuNodeRestore, WithoutImages):
+class Restore(GpuTreeRestore, WithoutImages):
     """What is tested: the GPU's part after that."""
 
 
@@ -157,7 +157,7 @@ def restored(stage: Stage, nodes: GpuNodes, *before: str) -> Restore:
     hold = CudaBackend(nodes.pids, stage.folder / "hold.log")
     for step in (hold.prepare, hold.lock, hold.checkpoint):
         step(MINUTE)
-    processes = hold.for_restore()
+    processes = hold.restore_info()
     found = tree.stop(tree.find(procfs.read_stat(nodes.pids[0]).ppid), MINUTE)
     hold.open(MINUTE)
     hold.end()
@@ -173,7 +173,7 @@ def restored(stage: Stage, nodes: GpuNodes, *before: str) -> Restore:
     restore = Restore(metadata, criu=find_criu())
     try:
         restore.plan(FilePolicy.REFUSE)
-        restore._let_go(found)
+        restore._resume(found)
     except BaseException:
         restore.abort()
         raise
@@ -233,29 +233,29 @@ def lock_one_by_one(stage: Stage) -> None:
 
 
 def checkpoint_before_all_are_locked(stage: Stage) -> None:
-    lock = GpuNodeTake.lock
+    lock = GpuTreeTake.lock
 
-    def careless(take: GpuNodeTake) -> None:
+    def careless(take: GpuTreeTake) -> None:
         try:
             lock(take)
         except GpuStepFailedError:
             return
 
-    stage.patch.setattr(GpuNodeTake, "lock", careless)
+    stage.patch.setattr(GpuTreeTake, "lock", careless)
 
 
 def dump_before_checkpointed(stage: Stage) -> None:
-    stage.patch.setattr(GpuNodeTake, "hold", lambda _: None)
+    stage.patch.setattr(GpuTreeTake, "hold", lambda _: None)
 
 
 def restore_before_go(stage: Stage) -> None:
-    restore = GpuNodeTake.restore
+    restore = GpuTreeTake.restore
 
-    def early(take: GpuNodeTake) -> None:
+    def early(take: GpuTreeTake) -> None:
         take._restore_memory()
         restore(take)
 
-    stage.patch.setattr(GpuNodeTake, "restore", early)
+    stage.patch.setattr(GpuTreeTake, "restore", early)
 
 
 def restore_while_stopped(stage: Stage) -> None:
@@ -272,8 +272,8 @@ def no_unlock_after_an_abort(stage: Stage) -> None:
 
 
 def uuid_pairs_incomplete(stage: Stage) -> None:
-    pairs = gpu_restore.pairs
-    stage.patch.setattr(gpu_restore, "pairs", lambda *gpus: dict(list(pairs(*gpus).items())[:1]))
+    pairs = gpu_restore.pair_gpus
+    stage.patch.setattr(gpu_restore, "pair_gpus", lambda *gpus: dict(list(pairs(*gpus).items())[:1]))
 
 
 def free_memory_unchecked(stage: Stage) -> None:
@@ -281,12 +281,12 @@ def free_memory_unchecked(stage: Stage) -> None:
 
 
 def deadline_ignored(stage: Stage) -> None:
-    tell = CudaBackend._tell
+    tell = CudaBackend._send
 
     def patient(hold: CudaBackend, line: str) -> None:
         tell(hold, f"{line.split()[0]} 3600000" if line.split()[0] == "prepare" else line)
 
-    stage.patch.setattr(CudaBackend, "_tell", patient)
+    stage.patch.setattr(CudaBackend, "_send", patient)
     stage.patience = 6  # twice the limit
 
 

@@ -13,7 +13,7 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.input_files import DEEPEST, read_cluster_file
+from cw_snapshot.coordinator.input_files import MAX_DEPTH, read_cluster_file
 from cw_snapshot.coordinator.strict_yaml import YamlError, read_yaml
 
 READ = """
@@ -22,7 +22,7 @@ from cw_snapshot.coordinator import open_repository as opening, settings
 from cw_snapshot.coordinator.goodput.inputs import read_inputs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.policy.config.parser import read_policy
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity as Identity
 from cw_snapshot.errors import CwError
 read = {"settings": lambda path: settings.load_settings({}, {}, path), "policy": read_policy,
         "cluster": Cluster.load, "key": opening.read_key_file, "goodput": read_inputs,
@@ -76,7 +76,7 @@ def test_files_past_a_limit(tmp_path: Path) -> None:
 
 
 def test_nesting_up_to_the_limit_is_read(tmp_path: Path) -> None:
-    text = "[" * DEEPEST + '"x"' + "]" * DEEPEST
+    text = "[" * MAX_DEPTH + '"x"' + "]" * MAX_DEPTH
     (path := tmp_path / "cluster.json").write_text(text)
     assert read_yaml(text)[1] == read_cluster_file(path) == json.loads(text)
     path.write_text(f"[{text}]")

@@ -14,13 +14,17 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.inspect import remote_status
-from cw_snapshot.coordinator.policy.keeping import keep
+from cw_snapshot.coordinator.policy.keeping import apply_retention
 from cw_snapshot.coordinator.records import operation_records
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.ids import fitted
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, check_identity
-from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, OwnJobs, keeps_id
-from cw_snapshot.coordinator.records.operations.expiry import Entry, forget_old, newest_of_jobs
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, check_name
+from cw_snapshot.coordinator.records.jobs.user_view import JobIdTakenError, UserJobRecords, blocks_id
+from cw_snapshot.coordinator.records.operations.expiry import (
+    OperationSummary,
+    delete_old_records,
+    newest_of_jobs,
+)
 from cw_snapshot.coordinator.resume.attempts import OtherOwnersSnapshotsError, newest_good
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import admission
@@ -55,7 +59,9 @@ def commits(repository: Repository, *owners: str, job: str = JOB) -> list[Snapsh
 
 def test_retention_counts_for_each_owner(repository: Repository) -> None:
     refs, one = commits(repository, *[USER, PODS] * 3), RetentionPolicy(last=1)
-    assert keep(repository, JOB, one, PODS) == [refs[1], refs[3]], "a policy leaves the other job alone"
+    assert apply_retention(repository, JOB, one, PODS) == [refs[1], refs[3]], (
+        "a policy leaves the other job alone"
+    )
     prune(repository, PruneOptions(policy=one))
     assert repository.list_snapshots() == refs[4:]
 
@@ -81,7 +87,7 @@ def test_a_job_resumes_only_from_its_owners_snapshots(repository: Repository) ->
     assert newest_good(repository, JOB, PODS) == []
     pod = MagicMock(job=JOB, container=Container("containerd", "", "", 1, pod="p", namespace="nobody"))
     admission.admit_to_snapshots(pod, repository)
-    with pytest.raises(admission.JobIdTakenError):
+    with pytest.raises(admission.ContainerJobIdTakenError):
         admission.admit_to_snapshots(MagicMock(job=JOB, container=Container("podman", "", "", 1)), repository)
     (pods,) = commits(repository, PODS)
     assert [newest_good(repository, JOB, owner) for owner in (USER, PODS)] == [[users], [pods]]
@@ -93,22 +99,22 @@ def test_a_job_resumes_only_from_its_owners_snapshots(repository: Repository) ->
 def test_the_page_counts_only_the_owners_snapshots(repository: Repository, tmp_path: Path) -> None:
     own, *_ = commits(repository, USER, *[PODS] * remote_status.RECENT)
     settings = Settings(repository=str(tmp_path / "repository"))
-    ((_, events, _),) = remote_status.snapshots(settings, {JOB: ""}, {JOB: USER})
+    ((_, events, _),) = remote_status.recent_snapshots(settings, {JOB: ""}, {JOB: USER})
     assert [event.id for event in events] == [own.snapshot]
 
 
 def test_a_user_and_a_namespace_of_one_name_take_turns(tmp_path: Path) -> None:
     record = JobRecord(JOB, 0, [], "", "", str(tmp_path / "status"), 0, 0, 0, "", "", owner=PODS)
-    store = OwnJobs(tmp_path, UID)
+    store = UserJobRecords(tmp_path, UID)
     store.save(record)
     store.refuse_if_running(JOB)
-    assert keeps_id(JobView(record, JobState.RUNNING), USER)
-    assert not keeps_id(JobView(replace(record, owner=USER), JobState.ENDED), PODS)
+    assert blocks_id(JobView(record, JobState.RUNNING), USER)
+    assert not blocks_id(JobView(replace(record, owner=USER), JobState.ENDED), PODS)
     store.save(replace(record, owner=OTHER))
     with pytest.raises(JobIdTakenError):
         store.refuse_if_running(JOB)
     on_nodes = ClusterJob(JOB, 0, ["n1"], [], "", owner=USER)
-    assert keeps_id(on_nodes, PODS) and not keeps_id(replace(on_nodes, stopped=True), PODS)
+    assert blocks_id(on_nodes, PODS) and not blocks_id(replace(on_nodes, stopped=True), PODS)
 
 
 @pytest.mark.parametrize(
@@ -128,9 +134,9 @@ def test_ids_that_a_users_container_may_claim(runtime: str, allowed: str, refuse
 @example("team", "a" * 253)
 def test_composed_ids_fit_and_differ(namespace: str, pod: str) -> None:
     name = f"n{namespace}.{pod}"
-    job = check_identity("job id", fitted(name))
+    job = check_name("job id", shorten_id(name))
     assert job == name or len(name) > 64
-    assert job != fitted(name + "a")
+    assert job != shorten_id(name + "a")
     assert "." not in job or job.startswith(f"n{namespace}."), "it never has another namespace's prefix"
 
 
@@ -150,17 +156,17 @@ def test_each_job_keeps_its_newest_operations(tmp_path: Path, monkeypatch: pytes
         (folder / "operation.json").write_text(json.dumps(record))
         if number == 7:
             (tmp_path / "operations-index.json").write_text('{"damaged": 1}')
-        forget_old(tmp_path, 2, YEAR)
-    assert [folder.name for folder in operation_records.by_age(tmp_path)] == [
+        delete_old_records(tmp_path, 2, YEAR)
+    assert [folder.name for folder in operation_records.operations_by_age(tmp_path)] == [
         names[n] for n in (1, 3, 4, 8, 9)
     ]
     assert operation_records.find_operation(tmp_path, f"latest:{JOB}@nobody").name == names[3]
     with pytest.raises(CwError, match="several owners"):
         operation_records.find_operation(tmp_path, f"latest:{JOB}")
     monkeypatch.setattr(operation_records, "read_record", lambda _: pytest.fail("it was read before"))
-    forget_old(tmp_path, 2, YEAR)
+    delete_old_records(tmp_path, 2, YEAR)
 
 
 def test_many_jobs_push_out_only_their_owners_records() -> None:
-    entries = {f"{n}-take": Entry(OTHER if n else USER, f"job{n}", True, 0) for n in range(9)}
+    entries = {f"{n}-take": OperationSummary(OTHER if n else USER, f"job{n}", True, 0) for n in range(9)}
     assert newest_of_jobs(entries, most_jobs=3) == {"0-take", "7-take", "8-take"}

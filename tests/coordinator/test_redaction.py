@@ -76,7 +76,7 @@ def test_what_was_secret_once_is_hidden_everywhere(secret: str, text: str) -> No
     assume(not secret.startswith("/") and secret not in text)
     redactor = Redactor()
     redactor.environment([f"TOKEN={secret}"])
-    hidden = redactor.everywhere({"a": [f"{text}{secret}{text}"], secret: 1})
+    hidden = redactor.hide_known_secrets({"a": [f"{text}{secret}{text}"], secret: 1})
     assert secret not in json.dumps(hidden, ensure_ascii=False)
 
 

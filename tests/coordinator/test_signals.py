@@ -11,9 +11,9 @@ import pytest
 
 from cw_snapshot.coordinator.signals import (
     InterruptedBySignalError,
+    causing_signal,
     ignore_signals,
     interruptible,
-    signal_behind,
 )
 
 
@@ -47,7 +47,7 @@ def test_the_signal_behind_an_error() -> None:
     first = InterruptedBySignalError(name="SIGTERM")
     second, third = ValueError(), KeyError()
     second.__cause__, third.__cause__ = first, second
-    assert [signal_behind(error) for error in (first, third, ValueError(), None)] == [
+    assert [causing_signal(error) for error in (first, third, ValueError(), None)] == [
         "SIGTERM",
         "SIGTERM",
         None,

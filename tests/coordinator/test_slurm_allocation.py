@@ -8,18 +8,24 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator import slurm_allocation
-from cw_snapshot.coordinator.slurm_allocation import Ends, allocation_end, ask_for_end, labels_here, requeue
+from cw_snapshot.coordinator.slurm_allocation import (
+    AllocationEndTimes,
+    allocation_end,
+    query_end_time,
+    requeue,
+    with_allocation_labels,
+)
 
 HERE = {"SLURM_JOB_ID": "12", "SLURM_JOB_PARTITION": "gpu", "SLURM_JOB_USER": "ada", "SLURM_JOB_ACCOUNT": ""}
 
 
 def test_labels_are_of_this_allocation() -> None:
-    first = labels_here({"team": "nlp"}, HERE)
+    first = with_allocation_labels({"team": "nlp"}, HERE)
     assert first == {"team": "nlp", "slurm.job": "12", "slurm.partition": "gpu", "slurm.user": "ada"}
-    assert labels_here(first, {"SLURM_JOB_ID": "13"}) == {"team": "nlp", "slurm.job": "13"}
-    assert labels_here(first, {}) == {"team": "nlp"}
+    assert with_allocation_labels(first, {"SLURM_JOB_ID": "13"}) == {"team": "nlp", "slurm.job": "13"}
+    assert with_allocation_labels(first, {}) == {"team": "nlp"}
     task = {"SLURM_JOB_ID": "14", "SLURM_ARRAY_JOB_ID": "14", "SLURM_ARRAY_TASK_ID": "0"}
-    assert labels_here({}, task) == {"slurm.job": "14_0"}
+    assert with_allocation_labels({}, task) == {"slurm.job": "14_0"}
 
 
 def test_the_end_in_the_environment() -> None:
@@ -43,27 +49,27 @@ class Controller:
 def test_an_extended_limit_is_known_in_time() -> None:
     """Within a minute when the end is near; and a day needs no more than some dozens of questions."""
     slurm = Controller(86400.0)
-    ends = Ends(slurm.ask, lambda: slurm.now)
+    ends = AllocationEndTimes(slurm.ask, lambda: slurm.now)
     while slurm.now < 86400 - 300:
-        assert ends.of({"slurm.job": "12"}, None) == 86400.0
+        assert ends.end_time({"slurm.job": "12"}, None) == 86400.0
         slurm.now += 5
     assert slurm.asked < 80
     slurm.end = 90000.0
     slurm.now += 60
-    assert ends.of({"slurm.job": "12"}, None) == 90000.0
+    assert ends.end_time({"slurm.job": "12"}, None) == 90000.0
     slurm.end = math.inf
     slurm.now += 400
-    assert ends.of({"slurm.job": "12"}, None) is None
+    assert ends.end_time({"slurm.job": "12"}, None) is None
 
 
 def test_what_was_told_at_the_begin_counts_until_slurm_answers() -> None:
     slurm = Controller(None)
-    ends = Ends(slurm.ask, lambda: slurm.now)
-    assert ends.of({"slurm.job": "12"}, 7.0) == 7.0
-    assert ends.of({}, 8.0) == 8.0
+    ends = AllocationEndTimes(slurm.ask, lambda: slurm.now)
+    assert ends.end_time({"slurm.job": "12"}, 7.0) == 7.0
+    assert ends.end_time({}, 8.0) == 8.0
     assert slurm.asked == 1
     slurm.end, slurm.now = 9.0, 61.0
-    assert ends.of({"slurm.job": "12"}, 7.0) == 9.0
+    assert ends.end_time({"slurm.job": "12"}, 7.0) == 9.0
 
 
 @pytest.mark.parametrize(
@@ -82,7 +88,7 @@ def test_asking(
         (tmp_path / "squeue").write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "squeue").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert ask_for_end("12") == end
+    assert query_end_time("12") == end
 
 
 def test_queueing_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,19 +111,21 @@ def test_outside_of_slurm_there_is_no_step() -> None:
 def test_odd_variables_are_ignored(odd: str) -> None:
     names = ["SLURM_JOB_PARTITION", "SLURM_JOB_ID", "SLURM_JOB_END_TIME"]
     environment = dict.fromkeys(names, odd)
-    assert (labels_here({}, environment), allocation_end(environment)) == ({}, None)
-    assert slurm_allocation.odd_variables(environment) == names
-    assert slurm_allocation.odd_variables(HERE) == []
+    assert (with_allocation_labels({}, environment), allocation_end(environment)) == ({}, None)
+    assert slurm_allocation.malformed_variables(environment) == names
+    assert slurm_allocation.malformed_variables(HERE) == []
     assert (
-        labels_here({}, HERE | {"SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": odd}).get("slurm.job")
+        with_allocation_labels({}, HERE | {"SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": odd}).get(
+            "slurm.job"
+        )
         is None
     )
-    assert Ends(pytest.fail).of({"slurm.job": odd}, 7.0) == 7.0
+    assert AllocationEndTimes(pytest.fail).end_time({"slurm.job": odd}, 7.0) == 7.0
 
 
 def test_a_job_that_names_anothers_number_does_not_set_its_end() -> None:
-    ends = Ends(Controller(None).ask, lambda: 0.0)
-    assert [ends.of({"slurm.job": "12"}, told) for told in (1.0, 9000.0)] == [1.0, 9000.0]
+    ends = AllocationEndTimes(Controller(None).ask, lambda: 0.0)
+    assert [ends.end_time({"slurm.job": "12"}, told) for told in (1.0, 9000.0)] == [1.0, 9000.0]
 
 
 def test_many_jobs_do_not_multiply_the_wait_for_slurm() -> None:
@@ -126,6 +134,6 @@ def test_many_jobs_do_not_multiply_the_wait_for_slurm() -> None:
     def time_out(_: str) -> None:
         slurm.now += 10
 
-    ends = Ends(time_out, lambda: slurm.now)
-    assert {ends.of({"slurm.job": str(number)}, 7.0) for number in range(100)} == {7.0}
+    ends = AllocationEndTimes(time_out, lambda: slurm.now)
+    assert {ends.end_time({"slurm.job": str(number)}, 7.0) for number in range(100)} == {7.0}
     assert slurm.now == 10

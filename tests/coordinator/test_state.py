@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, write_json
+from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, write_json
 
 
 def test_a_document_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ def test_a_document_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.M
 
 def test_who_holds_a_lock_is_named(tmp_path: Path) -> None:
     code = (
-        "import pathlib, sys; from cw_snapshot.coordinator.state import exclusive\n"
+        "import pathlib, sys; from cw_snapshot.coordinator.state import job_lock as exclusive\n"
         "with exclusive(pathlib.Path(sys.argv[1]), 'llama'): print(flush=True); sys.stdin.read()"
     )
     lock = tmp_path / "llama.lock"
@@ -38,9 +38,9 @@ def test_who_holds_a_lock_is_named(tmp_path: Path) -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         other.stdout.readline()
-        with pytest.raises(BusyError) as refused, exclusive(lock, "llama"):
+        with pytest.raises(BusyError) as refused, job_lock(lock, "llama"):
             pass
         assert refused.value.evidence == [f"pid {other.pid}: cw-snapshot take llama"]
         other.communicate()
-    with exclusive(lock, "llama"):
+    with job_lock(lock, "llama"):
         pass

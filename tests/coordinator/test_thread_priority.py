@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cw_snapshot.coordinator import thread_priority
-from cw_snapshot.coordinator.thread_priority import Scheduled, is_starved
+from cw_snapshot.coordinator.thread_priority import SchedulerTimes, is_starved
 from tests.engine import eventually
 
 
@@ -18,13 +18,13 @@ from tests.engine import eventually
     [(0.0, 5.0, True), (0.1, 4.9, True), (1.0, 4.0, False), (0.0, 0.0, False), (0.01, 0.5, False)],
 )
 def test_who_starves(ran: float, waited: float, starved: bool) -> None:
-    assert is_starved(Scheduled(7.0, 3.0), Scheduled(7.0 + ran, 3.0 + waited)) == starved
+    assert is_starved(SchedulerTimes(7.0, 3.0), SchedulerTimes(7.0 + ran, 3.0 + waited)) == starved
 
 
 @pytest.mark.root
 def test_who_starves_gets_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then a thread runs only where nobody else does. When it ends, nobody looks any more."""
-    monkeypatch.setattr(thread_priority, "_LOOK_EVERY", 0.01)
+    monkeypatch.setattr(thread_priority, "_POLL_SECONDS", 0.01)
     starving, done, ready = threading.Event(), threading.Event(), threading.Event()
     monkeypatch.setattr(thread_priority, "is_starved", lambda before, now: starving.is_set())
     ids = []
@@ -59,6 +59,6 @@ def test_nobody_yields_to_a_job_that_waits() -> None:
             def policies() -> set[int]:
                 return {pool.submit(os.sched_getscheduler, 0).result() for pool in (earlier, later)}
 
-            with thread_priority.job_waits():
+            with thread_priority.normal_priority():
                 assert policies() == {os.SCHED_OTHER}
             assert policies() == {os.SCHED_IDLE}

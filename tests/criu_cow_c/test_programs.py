@@ -105,7 +105,7 @@ def test_layout(programs: Path, tmp_path: Path) -> None:
     assert str(job.log) not in [d.target for d in procfs.descriptors(root)]
     streams = (os.readlink(f"/proc/{root}/fd/1"), str(job.log), "/dev/null")
     assert procfs.descriptors(job.pid) == [
-        *(procfs.Descriptor(n, target) for n, target in enumerate(streams)),
+        *(procfs.OpenDescriptor(n, target) for n, target in enumerate(streams)),
         *(d for d in procfs.descriptors(job.pid) if d.fd > 2 and d.target in kept),
     ]
     assert procfs.status(root)["Seccomp"] == "2"

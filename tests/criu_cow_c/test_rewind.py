@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.shadows.journal import Journal
+from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal
 from tests.engine import eventually
 
 EINTR = (1 << 64) - errno.EINTR
@@ -165,11 +165,11 @@ class Blocked:
 def rewind(driver: Path, folder: Path, *jobs: Blocked) -> list[int]:
     """Rewind stopped jobs and let them go; the threads that were rewound."""
     pids = [job.pid for job in jobs]
-    journal = Journal(folder / "journal", len(pids), hold=timedelta())
+    journal = ShadowJournal(folder / "journal", len(pids), hold=timedelta())
     try:
-        journal.make_shadows_of(pids, [(pid, pid) for pid in pids])
+        journal.request_shadows(pids, [(pid, pid) for pid in pids])
         subprocess.run([driver, folder / "journal", *map(str, pids)], check=True, capture_output=True)
-        return journal.entered_anew()
+        return journal.restarted_threads()
     finally:
         journal.close()
         for pid in pids:

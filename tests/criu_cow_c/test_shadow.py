@@ -15,7 +15,12 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.shadows.journal import Fault, Journal, State, Step
+from cw_snapshot.snapshot.memory.shadows.journal import (
+    InjectedShadowFault,
+    ShadowJournal,
+    ShadowState,
+    ShadowStep,
+)
 from tests.engine import eventually
 
 pytestmark = pytest.mark.root
@@ -58,9 +63,11 @@ def target(program: Path) -> Iterator[Target]:
 class Made:
     """Shadows that the driver holds."""
 
-    def __init__(self, driver: Path, folder: Path, pids: list[int], fault: Fault | None) -> None:
-        self.journal = Journal(folder / "journal", len(pids), hold=timedelta(), fault=fault)
-        self.journal.make_shadows_of(pids)
+    def __init__(
+        self, driver: Path, folder: Path, pids: list[int], fault: InjectedShadowFault | None
+    ) -> None:
+        self.journal = ShadowJournal(folder / "journal", len(pids), hold=timedelta(), fault=fault)
+        self.journal.request_shadows(pids)
         self._driver = subprocess.Popen(
             [driver, folder / "journal", *map(str, pids)],
             stdin=subprocess.PIPE,
@@ -96,7 +103,7 @@ def test_a_shadow_is_a_stopped_copy_and_the_task_goes_on(drivers: dict[str, Path
         descriptors = procfs.descriptors(one.pid)
         made = Made(drivers["shadow"], tmp_path, [one.pid], None)
         (entry,) = made.entries
-        assert entry.state is State.SHADOWED
+        assert entry.state is ShadowState.SHADOWED
         shadow = entry.shadow
         assert [one.word(shadow, n) for n in range(63)] == list(range(1, 64))
         counter = one.word(shadow, 63)
@@ -142,21 +149,25 @@ def test_many_tasks_at_once(drivers: dict[str, Path], tmp_path: Path) -> None:
     with ExitStack() as stack:
         targets = [stack.enter_context(target(drivers["target"])) for _ in range(8)]
         made = Made(drivers["shadow"], tmp_path, [t.pid for t in targets], None)
-        assert [e.state for e in made.entries] == [State.SHADOWED] * 8
+        assert [e.state for e in made.entries] == [ShadowState.SHADOWED] * 8
         for one, entry in zip(targets, made.entries, strict=True):
             assert one.word(entry.shadow, 5) == 6
             assert one.counts()
         made.end()
 
 
-@pytest.mark.parametrize("step", [Step.PREPARE, Step.MIDDLE, Step.SHADOW, Step.DETACH])
-def test_a_failure_leaves_the_task_as_it_was(drivers: dict[str, Path], tmp_path: Path, step: Step) -> None:
+@pytest.mark.parametrize(
+    "step", [ShadowStep.PREPARE, ShadowStep.MIDDLE, ShadowStep.SHADOW, ShadowStep.DETACH]
+)
+def test_a_failure_leaves_the_task_as_it_was(
+    drivers: dict[str, Path], tmp_path: Path, step: ShadowStep
+) -> None:
     with target(drivers["target"]) as one:
         text = text_word(one.pid)
         before = procfs.status(one.pid)["SigBlk"]
-        made = Made(drivers["shadow"], tmp_path, [one.pid], Fault(step, errno.ENOMEM))
+        made = Made(drivers["shadow"], tmp_path, [one.pid], InjectedShadowFault(step, errno.ENOMEM))
         (entry,) = made.entries
-        assert entry.state is State.FAILED
+        assert entry.state is ShadowState.FAILED
         assert (entry.step, entry.errno, entry.shadow) == (step, errno.ENOMEM, 0)
         assert one.counts()
         assert text_word(one.pid) == text
@@ -188,7 +199,7 @@ def test_a_seccomp_filter_of_the_job_does_not_see_us(drivers: dict[str, Path], t
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"
     made = Made(drivers["shadow"], tmp_path, [process.pid], None)
-    assert made.entries[0].state is State.SHADOWED
+    assert made.entries[0].state is ShadowState.SHADOWED
     assert process.poll() is None
     assert procfs.status(process.pid)["Seccomp"] == "2"
     made.end()
@@ -199,7 +210,7 @@ def test_a_seccomp_filter_of_the_job_does_not_see_us(drivers: dict[str, Path], t
 
 def test_a_journal_that_is_none_is_refused(drivers: dict[str, Path], tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    made = Journal(path, 2, hold=timedelta())
+    made = ShadowJournal(path, 2, hold=timedelta())
     whole = path.read_bytes()
     made.close()
     for content in (b"", b"x" * 135, b"x" * 4096, whole[: 136 + 1023]):

@@ -6,15 +6,15 @@ import sys
 from contextlib import suppress
 from datetime import timedelta
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 pid = int(sys.argv[1])
-limits = take_limits(JobSize(2, 0), timedelta(minutes=1), stop=False)
-take = NodeTake(tree.find(pid), criu=find_criu(), name="doomed", limits=limits)
+limits = take_limits(DeadlineInputs(2, 0), timedelta(minutes=1), stop=False)
+take = TreeTake(tree.find(pid), criu=find_criu(), name="doomed", limits=limits)
 take.open()
 take.stop()
 take.skeleton()

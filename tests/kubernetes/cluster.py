@@ -116,7 +116,7 @@ def _removed(cgroups: list[Path]) -> bool:
 
 
 def _configure(folder: Path) -> None:
-    certificates.make("kubernetes", {"api": _API}, folder / "pki")
+    certificates.write_certificates("kubernetes", {"api": _API}, folder / "pki")
     token = secrets.token_hex()
     (folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
     server = {"server": f"https://{_API}", "certificate-authority": "pki/ca.pem"}

@@ -81,7 +81,7 @@ class Cluster:
     def on(self, node: str) -> list[str]:
         """What is on a node besides its agent and spawner: processes, tables and the job's sockets."""
         member = self.lab.node(node)
-        here, inside = namespaces.processes([member.namespace]), namespaces.entering(member.namespace)
+        here, inside = namespaces.processes([member.namespace]), namespaces.command_prefix(member.namespace)
         found = [f"{comm} {pid}" for pid, comm in self.jobs().items() if pid in here]
         found += namespaces.run([*inside, "nft", "list", "tables"]).splitlines()
         return (

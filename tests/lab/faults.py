@@ -36,7 +36,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, thread_states
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.transport import Arrived
+    from cw_snapshot.coordinator.protocol.transport import InboxMessage
 
 _AGENT = os.getppid()
 """In a worker: its agent. The spawner, whose fork it is, has run this line."""
@@ -100,7 +100,7 @@ def strike(victim: str, work: Any) -> bool:
                 stop_wholly(_AGENT)
             case "guard":
                 os.kill(work._node._guard._process.pid, signal.SIGKILL)
-            case "criu" if type(work).__name__ == "TakeWork":
+            case "criu" if type(work).__name__ == "TakeParticipant":
                 node: Any = work._node
                 os.killpg(node._session.pid, signal.SIGKILL)
             case "criu":
@@ -117,7 +117,7 @@ def strike(victim: str, work: Any) -> bool:
 
 def arrange(kind: type[Any], faults: Path, node: str) -> None:
     """Have every phase look whether it is the chosen one."""
-    original = kind.do
+    original = kind.run_phase
 
     def at(work: Any, side: str, phase: Phase) -> None:
         words = faults.read_text().split()
@@ -137,7 +137,7 @@ def arrange(kind: type[Any], faults: Path, node: str) -> None:
         at(work, "after", phase)
         return result
 
-    kind.do = do
+    kind.run_phase = do
 
 
 COMMANDS = ("kill", "term", "wait", "late")
@@ -165,21 +165,21 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
-    from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
-    from cw_snapshot.coordinator.operations.phase_driver import Conductor
-    from cw_snapshot.coordinator.protocol.transport import Answer
+    from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
+    from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
+    from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
     from cw_snapshot.storage.catalog.repository import Repository
 
     struck: list[str] = []
-    tell, handle, commit = NodeLinks.tell, Conductor._handle, Repository.commit
+    tell, handle, commit = AgentTransport.send_phase, PhaseDriver._handle, Repository.commit
 
-    def told(links: NodeLinks, what: Phase) -> None:
+    def told(links: AgentTransport, what: Phase) -> None:
         if (side, phase) == ("before", what.value):
             _strike_command(victim)
         tell(links, what)
 
-    def handled(conductor: Conductor, arrived: Arrived) -> Phase | None:
-        voted = isinstance(arrived.what, Answer) and arrived.what.vote.phase == phase
+    def handled(conductor: PhaseDriver, arrived: InboxMessage) -> Phase | None:
+        voted = isinstance(arrived.what, PhaseAnswer) and arrived.what.vote.phase == phase
         if side == "after" and voted and not struck:
             struck.append(phase)  # the votes of the other nodes come later
             _strike_command(victim)
@@ -193,7 +193,7 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
             _strike_command(victim)
         return result
 
-    NodeLinks.tell, Conductor._handle, Repository.commit = told, handled, committed  # type: ignore
+    AgentTransport.send_phase, PhaseDriver._handle, Repository.commit = told, handled, committed  # type: ignore
 
 
 def main(words: Sequence[str]) -> int:
@@ -201,14 +201,14 @@ def main(words: Sequence[str]) -> int:
     if kind == "worker":
         from cw_snapshot.coordinator.node import worker as node_worker
 
-        work_for = node_worker.work_for
+        work_for = node_worker.participant_for
 
         def faulty_work(*words: Any) -> Any:
             work = work_for(*words)
             arrange(type(work), Path(faults), rest[1])
             return work
 
-        node_worker.work_for = faulty_work
+        node_worker.participant_for = faulty_work
         return node_worker.main(rest)
 
     from cw_snapshot.cli import main as cli
@@ -217,9 +217,9 @@ def main(words: Sequence[str]) -> int:
         arrange_command(faults, rest[0], rest[1])
         cli.arguments = lambda: rest[2:]
     elif kind == "local":
-        from cw_snapshot.coordinator.node.operations.take import TakeWork
+        from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 
-        arrange(TakeWork, Path(faults), kind)
+        arrange(TakeParticipant, Path(faults), kind)
         cli.arguments = lambda: rest
     else:
         from cw_snapshot.coordinator.node import agent

@@ -79,11 +79,11 @@ class Faulty(Cluster):
         if victim == "cut":
             namespaces.batch([f"link set {MANAGEMENT} up"], namespace=node.namespace)
         elif victim == "cut-data":
-            namespaces.run([*namespaces.entering(node.namespace), "nft", "delete table inet cut"])
+            namespaces.run([*namespaces.command_prefix(node.namespace), "nft", "delete table inet cut"])
         elif victim == "agent-hang":
-            os.kill(agents.running(self.lab.folder, node) or 0, signal.SIGCONT)
+            os.kill(agents.agent_pid(self.lab.folder, node) or 0, signal.SIGCONT)
         elif victim in ("agent", "all"):
-            eventually("the agent is gone", lambda: agents.running(self.lab.folder, node) is None)
+            eventually("the agent is gone", lambda: agents.agent_pid(self.lab.folder, node) is None)
         agents.start_missing(self.lab.plan, self.lab.folder)
 
     @property
@@ -99,7 +99,7 @@ class Faulty(Cluster):
         if found:
             return found
         for name in self._namespaces:
-            tables = namespaces.run([*namespaces.entering(name), "nft", "list", "tables"])
+            tables = namespaces.run([*namespaces.command_prefix(name), "nft", "list", "tables"])
             found += [f"{name}: {line}" for line in tables.splitlines() if "CRIU-" in line]
         operations = {
             path.name for path in self.lab.folder.glob("nodes/*/operations/*") if path.name.startswith("20")

@@ -20,11 +20,11 @@ from cw_snapshot.coordinator.cluster.agents import (
 )
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
-from cw_snapshot.coordinator.operations.agent_transport import NodeLinks
+from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.protocol import tls
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.tls import CertificateError, Identity
-from cw_snapshot.coordinator.protocol.transport import Answer, Ended
+from cw_snapshot.coordinator.protocol.tls import CertificateError, TlsIdentity
+from cw_snapshot.coordinator.protocol.transport import PhaseAnswer, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
@@ -39,22 +39,22 @@ from tests.lab.conftest import MakeLab
 pytestmark = [pytest.mark.lab]
 
 
-def identity(lab: Lab, name: str, authority: Lab | None = None) -> Identity:
+def identity(lab: Lab, name: str, authority: Lab | None = None) -> TlsIdentity:
     folder = agents.certificates_folder(lab.folder)
     trusted = agents.certificates_folder((authority or lab).folder)
-    return Identity(trusted / "ca.pem", folder / f"{name}.pem", folder / f"{name}.key")
+    return TlsIdentity(trusted / "ca.pem", folder / f"{name}.pem", folder / f"{name}.key")
 
 
-def client(lab: Lab, node: str, who: Identity) -> AgentClient:
+def client(lab: Lab, node: str, who: TlsIdentity) -> AgentClient:
     return AgentClient(node, f"{lab.node(node).address}:{agents.PORT}", who.client())
 
 
 def refused(agent: AgentClient, begin: wire.Begin) -> CwError:
     """Why a node takes no part in an operation."""
-    links = NodeLinks({"n1": agent}, {"n1": begin}, LocalBroker(ChunkIndex(())))
+    links = AgentTransport({"n1": agent}, {"n1": begin}, LocalBroker(ChunkIndex(())))
     arrived = links.inbox.get(timeout=30)
     links.close()
-    assert isinstance(arrived.what, Answer | Ended)
+    assert isinstance(arrived.what, PhaseAnswer | StreamEnded)
     assert arrived.what.error is not None
     return arrived.what.error
 
@@ -127,13 +127,13 @@ def test_operations_of_others_are_refused(make_lab: MakeLab) -> None:
 
 def test_a_dead_agent_is_started_again(make_lab: MakeLab) -> None:
     lab = make_lab()
-    pid = agents.running(lab.folder, lab.node("n1"))
+    pid = agents.agent_pid(lab.folder, lab.node("n1"))
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
-    eventually("it is gone", lambda: agents.running(lab.folder, lab.node("n1")) is None)
+    eventually("it is gone", lambda: agents.agent_pid(lab.folder, lab.node("n1")) is None)
     labs.up(lab.name, 2, 2)
     assert client(lab, "n1", identity(lab, "coordinator")).describe().node == "n1"
-    assert agents.running(lab.folder, lab.node("n2")) is not None
+    assert agents.agent_pid(lab.folder, lab.node("n2")) is not None
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"schema": "x", "nodes": {}}', "[]"])
@@ -158,20 +158,20 @@ def test_addresses_that_are_none(tmp_path: Path, address: object) -> None:
 
 
 def test_certificates_that_are_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    certificates.make("test", {"n1": "10.0.0.1"}, tmp_path)
+    certificates.write_certificates("test", {"n1": "10.0.0.1"}, tmp_path)
     authority, certificate, key = (tmp_path / name for name in ("ca.pem", "n1.pem", "n1.key"))
-    Identity(authority, certificate, key).check()
+    TlsIdentity(authority, certificate, key).check()
     for files, blamed in (
         ((key, certificate, key), "n1.key can't be used: it is no certificate"),
         ((authority, certificate, certificate), "n1.pem can't be used: it is no open private key"),
         ((authority, certificate, tmp_path / "coordinator.key"), "it is not the key of"),
     ):
         with pytest.raises(CertificateError, match=blamed):
-            Identity(*files).check()
+            TlsIdentity(*files).check()
     monkeypatch.setattr(certificates, "_VALID", -timedelta(minutes=1))
-    certificates.make("old", {}, tmp_path)
+    certificates.write_certificates("old", {}, tmp_path)
     with pytest.raises(CertificateError, match="and not now"):
-        Identity(authority, certificate, key).check()
+        TlsIdentity(authority, certificate, key).check()
 
 
 def test_an_operation_of_a_newer_coordinator_is_refused(make_lab: MakeLab) -> None:
@@ -187,11 +187,11 @@ def test_a_refusal_arrives_while_the_coordinator_is_writing(make_lab: MakeLab) -
     begin = wire.Begin(epoch=1, operation="op", job="j", protocol=service.PROTOCOL + 1)
     with Cluster.load(make_lab(nodes=1, nics=1).cluster_file).connect(["n1"]) as clients:
         for _ in range(10):
-            links = NodeLinks(clients, {"n1": begin}, LocalBroker(ChunkIndex(())))
+            links = AgentTransport(clients, {"n1": begin}, LocalBroker(ChunkIndex(())))
             for _ in range(100):
-                links.tell(Phase.ABORT)
+                links.send_phase(Phase.ABORT)
             first = links.inbox.get(timeout=30).what
             links.close()
-            assert isinstance(first, Answer | Ended) and first.error is not None
+            assert isinstance(first, PhaseAnswer | StreamEnded) and first.error is not None
             assert first.error.code == "newer-protocol"
-            assert links.inbox.get(timeout=30).what == Ended(None)
+            assert links.inbox.get(timeout=30).what == StreamEnded(None)

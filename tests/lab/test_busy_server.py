@@ -29,7 +29,7 @@ def migrate(engine, source, destination, *options):
 def test_no_client_sees_an_error(engine, make_lab, moves):
     calls = Calls(engine.folder)
     run(engine, lab := make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
-    clients = namespaces.entering(lab.node("n2").namespace)
+    clients = namespaces.command_prefix(lab.node("n2").namespace)
     tour = list(islice(cycle(("n1", "n3", "n1", "n4", "n3", "n4")), moves + 1))
     begun, reports = time.monotonic(), []
     for source, destination in pairwise(tour):
@@ -125,7 +125,7 @@ time.sleep(600)
 
 def test_a_forced_move_resets_a_connection_to_the_outside(engine, make_lab):
     lab = make_lab(nodes=4, nics=1)
-    inside = namespaces.entering(lab.node("n4").namespace)
+    inside = namespaces.command_prefix(lab.node("n4").namespace)
     engine.other_process([*inside, sys.executable, "-c", SERVICE], cwd=engine.folder)
     eventually("it listens", (engine.folder / "listens").exists)
     run(engine, lab, sys.executable, "-c", WAITING)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
-from cw_snapshot.coordinator.cluster.recoverable import sources
+from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import Engine
 from tests.lab.caches import cache_of, cached_cluster, slow_store, store_away, take_until_recoverable
@@ -27,15 +27,16 @@ ballast, _ = os.urandom(150 << 20), sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")"""
 _RESTORE = """
 import json, os, sys
-from cw_snapshot.coordinator.operations import cluster_executor as agent_site, requests, restore, executor as site; from cw_snapshot.coordinator.cluster import recoverable
+from cw_snapshot.coordinator.operations import cluster_executor, executor, requests, restore
+from cw_snapshot.coordinator.cluster import recoverable
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 settings, nodes = load_settings(os.environ, {}), sys.argv[1:]
-agents = agent_site.AgentSite(JobRecords(settings.state_dir), settings, nodes)
-with recoverable.sources(settings, agents.cluster, "train", nodes) as found:
+agents = cluster_executor.ClusterExecutor(JobRecords(settings.state_dir), settings, nodes)
+with recoverable.recovery_sources(settings, agents.cluster, "train", nodes) as found:
     request = requests.RestoreRequest(found.snapshots[0].commit.ref, files=FilePolicy.REWIND)
-    report = restore.restore(request, agents, found.repository, site.Quiet())
+    report = restore.restore(request, agents, found.repository, executor.NoProgress())
 print(json.dumps({**report.to_json(), "notes": found.notes}))
 """
 
@@ -61,7 +62,7 @@ def read_from(report: Any) -> dict[str, set[str]]:
 
 def offered(cluster: Cluster, *alive: str) -> tuple[list[tuple[str, str]], str]:
     settings, agents = load_settings(cluster.engine.environment, {}), Agents.load(cluster.lab.cluster_file)
-    with sources(settings, agents, "train", alive, timedelta(minutes=1)) as found:
+    with recovery_sources(settings, agents, "train", alive, timedelta(minutes=1)) as found:
         return [(one.commit.snapshot, one.level) for one in found.snapshots], "\n".join(found.notes)
 
 

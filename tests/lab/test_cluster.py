@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.lab import labs, namespaces
 from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster
@@ -41,7 +41,7 @@ def test_a_training_comes_back_on_other_nodes(training: Cluster, undisturbed_tra
     assert [(tree["from"], tree["to"]) for tree in plan["trees"]] == [("n1", "n3"), ("n2", "n4")]
     assert not cluster.jobs()
     # The source is gone for good.
-    namespaces.end_processes([cluster.lab.node(name).namespace for name in ("n1", "n2")], labs._PATIENCE)
+    namespaces.kill_processes([cluster.lab.node(name).namespace for name in ("n1", "n2")], labs._KILL_TIMEOUT)
     again = cluster.engine.run("restore", "latest:train", "--nodes", "n3,n4", "--json")
     assert again.json["code"] == "nodes-may-run-job", "their agents can't be asked"
     restored = cluster.restore("latest:train", "n3,n4", "--assume-dead", "n1", "--assume-dead", "n2")
@@ -157,7 +157,7 @@ def test_a_tree_on_which_an_operation_is_not_over(cluster: Cluster) -> None:
     """One whose command is gone, and which a node still undoes: no other begins there."""
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     store = tree_store(cluster.lab.folder / "nodes" / "n2", 1)
-    with exclusive(store.lock_path("train"), "train"):
+    with job_lock(store.lock_path("train"), "train"):
         refused = cluster.engine.run("take", "train", "--json")
         assert refused.code == 3, refused.out
         assert refused.json["code"] == "busy"

@@ -32,7 +32,7 @@ def test_the_demo_ends_identical_and_leaves_nothing(tmp_path: Path) -> None:
     assert printed.count("--encrypt") == 1
     assert any(line.startswith("  tree 1: n2 -> n5") for line in lines), "moved alive"
     assert any(line.startswith("n1 -> n3: 10.") for line in lines), "restored on others"
-    assert f"demo-{demo.pid}" not in [lab.name for lab in labs.every()]
+    assert f"demo-{demo.pid}" not in [lab.name for lab in labs.list_labs()]
 
 
 def test_a_demo_removes_what_a_killed_one_has_left(tmp_path: Path) -> None:
@@ -44,9 +44,9 @@ def test_a_demo_removes_what_a_killed_one_has_left(tmp_path: Path) -> None:
         subprocess.run(
             [sys.executable, "-c", code], env={**os.environ, "PYTHONPATH": str(DEMO.parent)}, check=True
         )
-        assert f"demo-{gone.pid}" not in [lab.name for lab in labs.every()]
+        assert f"demo-{gone.pid}" not in [lab.name for lab in labs.list_labs()]
     finally:
-        if f"demo-{gone.pid}" in [lab.name for lab in labs.every()]:
+        if f"demo-{gone.pid}" in [lab.name for lab in labs.list_labs()]:
             labs.down(f"demo-{gone.pid}")
 
 

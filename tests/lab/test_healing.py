@@ -99,7 +99,7 @@ def runner(cluster: Cluster) -> Iterator[Runner]:
 def flap(cluster: Cluster, node: str) -> None:
     for _ in range(3):
         network.cut(cluster.lab.plan, cluster.lab.node(node), "eth1", silent=False)
-        network.mend(cluster.lab.plan, cluster.lab.node(node), "eth1")
+        network.repair(cluster.lab.plan, cluster.lab.node(node), "eth1")
 
 
 def crash(cluster: Cluster) -> None:
@@ -175,7 +175,7 @@ def test_a_loss_between_two_runners(cluster: Cluster, runner: Runner, undisturbe
 def test_a_job_that_failed_by_itself_stays_down(cluster: Cluster, runner: Runner) -> None:
     cluster.take(*PATIENT)
     jobs = cluster.engine.store.cluster
-    jobs.note(jobs.find("train"), leaving=["n2"])  # as a restart leaves it that is killed in its take
+    jobs.update(jobs.find("train"), leaving=["n2"])  # as a restart leaves it that is killed in its take
     runner.start("on_node_loss: recover")
     runner.says('"leaving": []', cluster.engine.state / "cluster-jobs/train.json")
     crash(cluster)
@@ -262,7 +262,7 @@ def test_a_rank_that_is_slow_everywhere_moves_once(engine: Engine, make_lab: Mak
 @pytest.mark.slow
 def test_no_take_gets_ahead_of_a_move(cluster: Cluster, runner: Runner) -> None:
     takes = cluster.engine.folder / "takes"
-    with cluster.engine.store.cluster.alone("train"):
+    with cluster.engine.store.cluster.lock("train"):
         cluster.lab.drain("n2")
         runner.start("migrate: {on: [drain], every: 5m}", f"hooks: {{before: ['echo >> {takes}']}}")
         runner.says("the move waits")

@@ -6,15 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.lab.host_names import hosts
-from cw_snapshot.lab.topology import LabPlan
+from cw_snapshot.lab.host_names import hosts_file
+from cw_snapshot.lab.topology import LabTopology
 from tests.engine import Engine, eventually
 from tests.lab.conftest import MakeLab
 
 
 def test_the_names_of_nodes_win_over_the_machine_s() -> None:
     machine = "# comment\n127.0.0.1\tlocalhost N1 # more\n\n192.0.2.1 n2\n"
-    assert hosts(LabPlan("lab", 2, 1, 70), machine) == "10.70.0.1 n1\n10.70.0.2 n2\n127.0.0.1 localhost\n"
+    assert (
+        hosts_file(LabTopology("lab", 2, 1, 70), machine)
+        == "10.70.0.1 n1\n10.70.0.2 n2\n127.0.0.1 localhost\n"
+    )
 
 
 @pytest.mark.lab

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import labs, namespaces, network
-from cw_snapshot.lab.labs import Lab, LabDiffersError, LabNotFoundError, NodeNotFoundError
-from cw_snapshot.lab.network import Link, NoSuchNicError
+from cw_snapshot.lab.labs import Lab, LabDiffersError, LabNodeNotFoundError, LabNotFoundError
+from cw_snapshot.lab.network import LinkState, NoSuchNicError
 from tests.engine import eventually
 from tests.lab.conftest import MakeLab
 
@@ -33,7 +33,7 @@ while True:
 
 
 def on(lab: Lab, node: str, *words: str) -> list[str]:
-    return [*namespaces.entering(lab.node(node).namespace), *words]
+    return [*namespaces.command_prefix(lab.node(node).namespace), *words]
 
 
 class Listener:
@@ -79,8 +79,8 @@ def test_a_cut_is_noticed_and_mended(make_lab: MakeLab) -> None:
     assert not reaches(lab, "n1", first, 0.3)
     assert reaches(lab, "n1", second)
     assert reaches(lab, "n1", lab.node("n2").address)
-    assert network.nics(lab.node("n2"), network.links(lab.plan))[0].link is Link.CUT
-    network.mend(lab.plan, lab.node("n2"), "eth0")
+    assert network.nics(lab.node("n2"), network.links(lab.plan))[0].link is LinkState.CUT
+    network.repair(lab.plan, lab.node("n2"), "eth0")
     assert reaches(lab, "n1", first)
 
 
@@ -92,8 +92,8 @@ def test_a_silent_cut_leaves_the_carrier(make_lab: MakeLab) -> None:
     assert carrier(lab, "n1", "eth0") == "there"
     assert not reaches(lab, "n1", first, 0.3)
     assert reaches(lab, "n1", second)
-    assert network.nics(lab.node("n1"), network.links(lab.plan))[0].link is Link.SILENT
-    network.mend(lab.plan, lab.node("n1"), "eth0")
+    assert network.nics(lab.node("n1"), network.links(lab.plan))[0].link is LinkState.SILENT
+    network.repair(lab.plan, lab.node("n1"), "eth0")
     assert reaches(lab, "n1", first)
 
 
@@ -101,7 +101,7 @@ def test_the_management_nic_is_not_cut(make_lab: MakeLab) -> None:
     lab = make_lab(nodes=1)
     with pytest.raises(NoSuchNicError):
         network.cut(lab.plan, lab.node("n1"), "mgmt0", silent=False)
-    with pytest.raises(NodeNotFoundError):
+    with pytest.raises(LabNodeNotFoundError):
         lab.node("n2")
 
 

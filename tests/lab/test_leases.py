@@ -17,10 +17,10 @@ import pytest
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import SCHEMA
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
-from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, panel_of
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, quorum_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, tree_store
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import agents, namespaces
 from cw_snapshot.snapshot.kernel import procfs
@@ -47,15 +47,17 @@ class Leased(Cluster):
         return found
 
     @property
-    def standing(self) -> leases.Standing:
-        found: leases.Standing = eventually("they know it", lambda: leases.standing("train", self.agents))
+    def standing(self) -> leases.LeaseStatus:
+        found: leases.LeaseStatus = eventually(
+            "they know it", lambda: leases.lease_status("train", self.agents)
+        )
         return found
 
     def run(self, *options: str) -> None:
         self.engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", *options, "--", "sleep", "1000")
 
     def arm(self, term: timedelta) -> None:
-        leases.arm(self.engine.store.cluster, self.record, self.agents, term)
+        leases.add_lease(self.engine.store.cluster, self.record, self.agents, term)
 
     def state(self, node: str) -> Path:
         return self.lab.folder / "nodes" / node
@@ -86,7 +88,7 @@ def job(engine: Engine, make_lab: MakeLab) -> Leased:
 def test_only_the_node_that_is_cut_off_kills_its_tree(job: Leased) -> None:
     job.run()
     job.take()  # older than the lease
-    with exclusive(tree_store(job.state("n2"), 1).lock_path("train"), "train"), pytest.raises(CwError):
+    with job_lock(tree_store(job.state("n2"), 1).lock_path("train"), "train"), pytest.raises(CwError):
         job.arm(TERM)
     assert not job.standing.left and not job.record.lease
     job.arm(TERM)
@@ -123,16 +125,16 @@ def test_a_lease_follows_a_move_and_ends_with_its_job(job: Leased) -> None:
     files = [path for top in (job.engine.folder, job.lab.folder) for path in top.rglob("*") if path.is_file()]
     holding = [path for path in files if path.name != "lease.json" and path.parent.name != "leases"]
     assert not [path for path in holding if key.encode() in _bytes(path)]
-    with panel_of("train", job.agents) as panel, pytest.raises(leases.LeaseHeldError):
-        leases.begin(panel, job.record, LONG, restore="rival", dead=["n1", "n3"])
+    with quorum_of("train", job.agents) as panel, pytest.raises(leases.LeaseHeldError):
+        leases.acquire(panel, job.record, LONG, restore="rival", dead=["n1", "n3"])
     for options in (("--lease", "9m"), ()):
         job.engine.ok("stop", "train")
         job.assert_empty("n1", "n2", "n3")
-        job.engine.store.cluster.put_back("train", None)  # as on another machine
+        job.engine.store.cluster.roll_back("train", None)  # as on another machine
         job.run(*options)
         if options:
             assert (job.standing.incarnation, job.standing.term) == (0, timedelta(minutes=9))
-    assert leases.standing("train", job.agents) is None
+    assert leases.lease_status("train", job.agents) is None
 
 
 def _bytes(path: Path) -> bytes:
@@ -156,7 +158,7 @@ def test_guards_need_no_agent_and_hold_when_stopped_or_fenced(job: Leased) -> No
     time.sleep(leases.fence("train", 0, job.agents).left[0])
     assert job.tree("n1", 0).state is JobState.LOST
     job.kill_agent("n2")
-    assert leases.standing("train", job.agents) is None
+    assert leases.lease_status("train", job.agents) is None
     with pytest.raises(NoMajorityError):
         leases.fence("train", 0, job.agents)
 
@@ -165,18 +167,18 @@ def test_guards_need_no_agent_and_hold_when_stopped_or_fenced(job: Leased) -> No
 def test_a_restore_without_grants_leaves_nothing_and_can_be_repeated(job: Leased) -> None:
     job.run("--lease", "10m")
     job.take("--stop")
-    nft = [*namespaces.entering(job.lab.node("n3").namespace), "nft"]
+    nft = [*namespaces.command_prefix(job.lab.node("n3").namespace), "nft"]
     chain = "chain out { type filter hook output priority 0; meta l4proto udp drop; }"
     namespaces.run([*nft, f"table ip firewall {{ {chain}; }}"])
     assert "no grant from n1" in job.engine.run("restore", "latest:train", "--nodes", "n1,n3").err
     namespaces.run([*nft, "delete table ip firewall"])
     job.assert_empty("n1", "n2", "n3")
     assert job.standing.incarnation == 0
-    job.engine.store.cluster.put_back("train", None)  # the snapshot knows the term
+    job.engine.store.cluster.roll_back("train", None)  # the snapshot knows the term
     assert job.restore("latest:train", "n1,n3")["incarnation"] == job.standing.incarnation == 1
     job.engine.ok("stop", "train")
     job.restore("latest:train", "n1,n3", "--no-lease")
-    assert leases.standing("train", job.agents) is None and "cw-lease" not in job.jobs().values()
+    assert leases.lease_status("train", job.agents) is None and "cw-lease" not in job.jobs().values()
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def test_links_fail_in_every_way(program: Path, make_lab: MakeLab, tmp_path: Pat
 
 def lanes(end: subprocess.Popen[str]) -> list[dict[str, Any]]:
     """Those of one end's communicator; none yet, none any more: []."""
-    answer = net_control.ask(end.pid, "stats")
+    answer = net_control.request(end.pid, "stats")
     return [lane for comm in (answer or {"communicators": []})["communicators"] for lane in comm["lanes"]]
 
 
@@ -126,7 +126,7 @@ def test_hosts_with_other_addresses(program: Path, make_lab: MakeLab, tmp_path: 
         for end in ends:
             eventually("both lanes", lambda end=end: up(end) == ["eth0", "eth1"], 30)
         for end in ends:
-            assert net_control.ask(end.pid, "quiesce 100")
+            assert net_control.request(end.pid, "quiesce 100")
         for number, node in enumerate(plan.members):
             changes = [
                 f"address {what} {address[number]} dev eth{nic}"
@@ -138,8 +138,8 @@ def test_hosts_with_other_addresses(program: Path, make_lab: MakeLab, tmp_path: 
         pairs = zip(old[0] + old[1], new[0] + new[1], strict=True)
         moves = " ".join(f"{was.ip} {now.ip}" for was, now in pairs)
         for end in ends:
-            assert net_control.ask(end.pid, f"remap {moves}")
-            assert net_control.ask(end.pid, "resume eth,wan")
+            assert net_control.request(end.pid, f"remap {moves}")
+            assert net_control.request(end.pid, "resume eth,wan")
         eventually("both lanes again", lambda: up(ends[1]) == ["eth0", "wan1"], 30)
         feed()
         said = [end.communicate(timeout=60) for end in ends]
@@ -194,7 +194,7 @@ def test_a_job_comes_back_on_other_nodes(program: Path, engine: Engine, make_lab
     def tell(*lines: str) -> None:
         for pid in {link["pid"] for link in links(engine)}:
             for line in lines:
-                assert net_control.ask(pid, line)
+                assert net_control.request(pid, line)
 
     eventually("it talks", lambda: len(links(engine)) == 4, 60)
     food.write_text("1")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.operations.cluster_executor import AgentSite
-from cw_snapshot.coordinator.operations.executor import Quiet
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import eventually
 from tests.lab.cluster import Cluster
@@ -31,8 +31,8 @@ def test_the_default_limit_of_the_pause_grows(cluster: Cluster) -> None:
 
     def limit(given: str | None, *, moving: bool) -> float:
         settings = load_settings(engine.environment, {"max_pause": given})
-        site = AgentSite(engine.store, settings, [])
-        with site.session("plan", "train", None, Quiet()):
+        site = ClusterExecutor(engine.store, settings, [])
+        with site.session("plan", "train", None, NoProgress()):
             site.fit_pause_limit("train", ["n1", "n2"], moving=moving)
             seconds = site.settings.pause_limit.total_seconds()
         assert site.settings == settings  # the next take counts again

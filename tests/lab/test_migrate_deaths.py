@@ -11,7 +11,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.barrier import MOVE
+from cw_snapshot.coordinator.protocol.barrier import MIGRATION
 from cw_snapshot.lab import agents, namespaces
 from tests.engine import eventually
 from tests.lab.faulty import Faulty
@@ -90,7 +90,7 @@ def random_deaths(moves, count, among, seed):
         # A criu that dies inside a dump may take the job with it (docs/reference/limits.md).
         exact = role == "command" or (role, victim) == ("source", "every=criu")
         side = dice.choice(["before", "after"]) if exact else f"in={dice.expovariate(40):.4f}"
-        outcome = moves.row(role, victim, side, dice.choice(MOVE).value)
+        outcome = moves.row(role, victim, side, dice.choice(MIGRATION).value)
         went[outcome] += role == "command" or moves.faults.with_suffix(".done").read_text() == "yes"
     return went
 
@@ -138,8 +138,8 @@ def test_a_destination_that_dies_with_its_verdict_costs_nothing(moves, engine, u
     assert len(stopped(moves.ranks())) == len(moves.ranks()), "neither side runs"
     assert engine.run("take", "train", "--json").json["code"] == "move-undecided"
     node = moves.lab.node("n3")
-    namespaces.end_processes([node.namespace], timedelta(seconds=20))
-    eventually("it is off", lambda: agents.running(moves.lab.folder, node) is None)
+    namespaces.kill_processes([node.namespace], timedelta(seconds=20))
+    eventually("it is off", lambda: agents.agent_pid(moves.lab.folder, node) is None)
     settled = engine.ok("migrate", "train", "--settle", "--assume-dead", "n3", "--json").json
     assert (settled["verdict"], settled["nodes"]) == ("ended", ["n1", "n2"])
     assert moves.finish() == undisturbed
@@ -149,7 +149,7 @@ def test_a_destination_that_dies_with_its_verdict_costs_nothing(moves, engine, u
 @pytest.mark.parametrize(("role", "victim"), ANYBODY)
 def test_in_every_phase(moves, undisturbed, role, victim):
     moves.train("n1,n2", run=RANKS)
-    for phase in MOVE:
+    for phase in MIGRATION:
         moves.row(role, victim, "after", phase.value)
     moves.assert_exact(undisturbed)
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs, OpenMove
-from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore, OpenMigration
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.state import make_private, write_json
-from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.coordinator.state import make_private_dir, write_json
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from tests.engine import eventually
 from tests.lab.cluster import Cluster
 
@@ -71,14 +71,16 @@ def test_plans_and_remains(pair, engine):
     assert engine.run(*plan, "--interface", "absent0").json["code"] == "no-link-interface"
 
     (aside := engine.folder / "door.cw-arriving").mkdir()
-    left = Parked("an earlier boot", 1, 0, (), sockets=(str(engine.folder / "door"),))
-    write_json(make_private(pair.lab.folder / "nodes/n2/trees/0/jobs/job") / FOOTPRINT, left.to_json())
+    left = PausedTree("an earlier boot", 1, 0, (), sockets=(str(engine.folder / "door"),))
+    write_json(
+        make_private_dir(pair.lab.folder / "nodes/n2/trees/0/jobs/job") / FOOTPRINT_FILE, left.to_json()
+    )
     assert tree_store(pair.lab.folder / "nodes/n2", 0).index.add_missing(["job"])
     eventually("the agent has cleaned up", lambda: not aside.exists(), 60)
 
-    jobs = ClusterJobs(Path(engine.environment["CW_SNAPSHOT_STATE_DIR"]))
+    jobs = ClusterJobStore(Path(engine.environment["CW_SNAPSHOT_STATE_DIR"]))
     after = asdict(replace(jobs.find("job"), nodes=["gone"]))
-    jobs.begin_move(OpenMove("earlier", "job", "gone", ["n1", "gone"], after, "went"))
+    jobs.save_migration(OpenMigration("earlier", "job", "gone", ["n1", "gone"], after, "went"))
     settled = engine.run("migrate", "job", "--settle", "--assume-dead", "gone", "--json")
     assert (settled.code, settled.json["code"]) == (10, "moved-tree-lost")
     jobs.save(replace(jobs.find("job"), nodes=["n1"]))

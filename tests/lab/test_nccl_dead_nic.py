@@ -60,6 +60,6 @@ def test_without_a_nic_for_all_the_take_is_refused(job: NcclJob, lab: Lab) -> No
     for nic in ("eth0", "eth1"):
         network.cut(lab.plan, lab.node("n1"), nic, silent=nic == "eth1")
     job.take_fails(3, "nccl-unreachable", "n2 does not reach n1", "(eth1)")
-    network.mend(lab.plan, lab.node("n1"), "eth0")
+    network.repair(lab.plan, lab.node("n1"), "eth0")
     job.trains()
     job.take()

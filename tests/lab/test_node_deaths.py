@@ -62,7 +62,7 @@ def test_somebody_dies_in_a_take(faulty: Faulty, undisturbed: Losses, victim: st
 def test_go_comes_when_a_node_has_just_gone_by_itself(faulty: Faulty, undisturbed: Losses) -> None:
     """The agent hangs while GO is told; its worker's deadline passes, or is about to, when it goes on."""
     faulty.train("n1,n2", run=("--nproc-per-node", "1"))
-    agent = agents.running(faulty.lab.folder, faulty.lab.node(NODE))
+    agent = agents.agent_pid(faulty.lab.folder, faulty.lab.node(NODE))
     outcomes = []
     for seconds in (3.0, 0.6, 0.8, 0.9, 0.95, 1.0, 1.05):
         known = faulty.snapshots()

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.root]
 def test_migrate_and_recover(engine, make_lab):
     lab = make_lab(nodes=3, nics=1)
     cluster = Cluster(engine, lab, ())
-    agent = agents.running(lab.folder, lab.node("n3"))
+    agent = agents.agent_pid(lab.folder, lab.node("n3"))
     (libc,) = (path for path in mapped(agent) if "/libc.so" in path)
     files = sorted([libc, str(Path(shutil.which("sleep") or "").resolve())])
     script = patch_script(files, engine.folder)

@@ -32,7 +32,7 @@ def test_isolate_kill_drain_revive(make_lab: MakeLab, tmp_path: Path) -> None:
 
     lab.isolate("n1")
     assert not answers()
-    assert agents.running(lab.folder, lab.node("n1"))
+    assert agents.agent_pid(lab.folder, lab.node("n1"))
     lab.rejoin("n1")
     eventually("it answers", answers)
 

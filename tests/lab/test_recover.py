@@ -102,7 +102,7 @@ def test_a_node_that_answers_is_replaced_if_it_is_called_broken(engine, make_lab
 def test_sockets_that_still_wait_for_a_dead_peer_give_way(engine, make_lab, undisturbed):
     cluster = Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
     protected(cluster)
-    nft = [*namespaces.entering(cluster.lab.node("n1").namespace), "nft"]
+    nft = [*namespaces.command_prefix(cluster.lab.node("n1").namespace), "nft"]
     namespaces.run(
         [*nft, "table inet cut { chain in { type filter hook input priority 0; iifname eth0 drop; }; }"]
     )
@@ -144,7 +144,7 @@ def test_a_stop_holds_for_its_incarnation_only(engine, make_lab):
 def test_a_cut_that_heals_leaves_one_copy(engine, make_lab, undisturbed):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
     protected(cluster, "--lease", "15s")
-    os.kill(agents.running(cluster.lab.folder, cluster.lab.node("n2")), signal.SIGKILL)
+    os.kill(agents.agent_pid(cluster.lab.folder, cluster.lab.node("n2")), signal.SIGKILL)
     assert engine.run("recover", "train", "--wait", "0s", "--json").json["code"] == "death-unproven"
     cluster.lab.isolate("n2")
     command = engine.start("recover", "train", "--wait", "100s", "--json", stdout=subprocess.PIPE)
@@ -310,7 +310,7 @@ def test_a_job_that_cannot_move_alive_is_restarted(engine, make_lab, undisturbed
 def test_a_hung_agent_of_another_node_keeps_no_job_down(engine, make_lab):
     lab = make_lab(nodes=4, nics=1)
     Cluster(engine, lab, EXCHANGE)
-    hung = agents.running(lab.folder, lab.node("n4"))
+    hung = agents.agent_pid(lab.folder, lab.node("n4"))
     os.kill(hung, signal.SIGSTOP)
     try:
         run = ("--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "infinity")

@@ -213,7 +213,7 @@ def test_a_repaired_node_is_a_spare_again_for_a_commander_on_a_survivor(engine, 
     cluster.take(*PATIENT)
     for victim, spare in (("n2", "n3"), ("n3", "n2")):
         cluster.lab.kill(victim)
-        on_n1 = [*namespaces.entering(cluster.lab.node("n1").namespace), COMMAND]
+        on_n1 = [*namespaces.command_prefix(cluster.lab.node("n1").namespace), COMMAND]
         done = subprocess.run(
             [*on_n1, "recover", "train", "--json"], env=engine.environment, capture_output=True, check=False
         )

@@ -36,7 +36,7 @@ def start(
     }  # fmt: skip
     return [
         subprocess.Popen(
-            [*(namespaces.entering(node) if node else []), sys.executable, script, *words],
+            [*(namespaces.command_prefix(node) if node else []), sys.executable, script, *words],
             env=os.environ | common | {"RANK": str(rank)}, stdout=subprocess.PIPE, text=True,
         )
         for rank, node in enumerate(nodes)

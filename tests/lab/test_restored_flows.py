@@ -25,10 +25,10 @@ def test_a_flow_without_a_syn(engine: Engine, make_lab: MakeLab) -> None:
     def filter_n2(rules: str) -> None:
         chain = f"chain input {{ type filter hook input priority 0; {rules}; }}"
         table = f"table inet plugin\ndelete table inet plugin\ntable inet plugin {{\n{chain}\n}}\n"
-        namespaces.run([*namespaces.entering(lab.node("n2").namespace), "nft", "-f", "-"], table)
+        namespaces.run([*namespaces.command_prefix(lab.node("n2").namespace), "nft", "-f", "-"], table)
 
     def doctor_on_n1() -> list[tuple[str, str]]:
-        command = [*namespaces.entering(lab.node("n1").namespace), COMMAND, "doctor", "--json"]
+        command = [*namespaces.command_prefix(lab.node("n1").namespace), COMMAND, "doctor", "--json"]
         environment = engine.environment | {"CW_SNAPSHOT_CLUSTER": str(lab.cluster_file)}
         found = json.loads(subprocess.run(command, env=environment, capture_output=True).stdout)["findings"]
         return [(f["severity"], f["evidence"] or f["what"]) for f in found if f["code"] == "restored-flows"]

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster import agents
-from cw_snapshot.coordinator.diagnostics.stragglers import Watch
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs
+from cw_snapshot.coordinator.diagnostics.stragglers import StragglerMonitor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.lab import namespaces, network
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.snapshot.native import profiler_plugin
@@ -31,24 +31,24 @@ PROFILED = ("env", f"NCCL_PROFILER_PLUGIN={profiler_plugin()}", sys.executable, 
 
 
 def on(lab: Lab, node: str, command: str) -> str:
-    return namespaces.run([*namespaces.entering(lab.node(node).namespace), *command.split()])
+    return namespaces.run([*namespaces.command_prefix(lab.node(node).namespace), *command.split()])
 
 
 def throttle(lab: Lab, node: str, nic: str, rate: str) -> None:
     on(lab, node, f"tc qdisc replace dev {nic} root tbf rate {rate} burst 32kb latency 50ms")
 
 
-def watch(cluster: Cluster) -> Watch:
-    job = ClusterJobs(cluster.engine.state).find("train")
+def watch(cluster: Cluster) -> StragglerMonitor:
+    job = ClusterJobStore(cluster.engine.state).find("train")
     assert job is not None
-    return Watch(job, agents.Cluster.load(cluster.lab.cluster_file))
+    return StragglerMonitor(job, agents.Cluster.load(cluster.lab.cluster_file))
 
 
 def wait_for(cluster: Cluster, kind: str, node: str | None) -> Any:
     """The first such verdict. None before it may blame another node."""
     watching, deadline = watch(cluster), time.monotonic() + 150
     while True:
-        verdict = watching.look()
+        verdict = watching.check()
         print(verdict)
         if (verdict.kind, verdict.node) == (kind, node):
             return verdict
@@ -71,7 +71,7 @@ def test_the_profiler_goes_with_its_job(engine: Engine, make_lab: MakeLab) -> No
     engine.job("train", [*PROFILED, JOBS / "profiled.py", late], "--nodes", "n1,n2", *ONE_RANK)
     assert wait_for(cluster, "node", "n2").rank == 1
     cluster.take("--stop")
-    assert watch(cluster).look().kind == "unknown"
+    assert watch(cluster).check().kind == "unknown"
     cluster.restore("latest:train", "n1,n3")
     assert wait_for(cluster, "node", "n3").rank == 1
     eventually("it is shown", lambda: "for: node n3" in engine.ok("links", "train", "--last", "9s").out, 90)

@@ -25,7 +25,7 @@ from tests.users import Users, becoming
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 DIE = Path(__file__).parent.parent / "die.py"
-PAGE = Path(__file__).parents[2] / "docs" / "slurm.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/slurm.md"
 NOTICE = "--signal=B:USR1@120"
 SEVERAL = next(re.finditer(r"--nodes .*\)\"", PAGE.read_text()))[0]
 """What docs/guides/slurm.md adds for several nodes."""
@@ -243,7 +243,7 @@ def test_the_death_of_a_node(engine: Engine, make_lab: MakeLab, make_slurm: Make
     slurm = make_slurm(lab=lab.plan)
     job, _ = submit(slurm, engine, "--nodes=2", "--exclusive", options=SEVERAL)
     engine.ok("take", f"slurm-{job}")
-    namespaces.end_processes([lab.node(dead).namespace], timedelta(seconds=20))
+    namespaces.kill_processes([lab.node(dead).namespace], timedelta(seconds=20))
     slurm.run("scontrol", "update", f"NodeName={dead}", "State=DOWN", "Reason=dead")
     start_now(slurm, job)
     eventually("it goes on", lambda: "goes on from" in slurm.output(job))

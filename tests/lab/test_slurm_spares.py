@@ -172,7 +172,7 @@ def test_requests_and_refusals(slurm, tmp_path, monkeypatch):
     assert ours.spares(2, idle=["n2", "n3", "n4"]) == ["n3", "n4"]
     assert slurm.facts(job)["NumCPUs"] == "6"
     with pytest.raises(SlurmRefusedError, match="DB index"):  # though scontrol exits with 0
-        ours.give_back(["n3", "n4"])
+        ours.release(["n3", "n4"])
 
     slurm.run("scontrol", "update", "NodeName=n3", "State=DRAIN", "Reason=a | b")
     assert ours.states(["n3", "x"]) == {"n3": NodeState(draining=True, reason="a | b"), "x": NodeState()}

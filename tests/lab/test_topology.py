@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.lab.topology import (
-    MOST_NICS,
-    MOST_NODES,
-    LabPlan,
-    belongs,
+    MAX_NICS,
+    MAX_NODES,
+    LabTopology,
+    belongs_to_lab,
     free_block,
     host_interface,
     network,
@@ -21,9 +21,9 @@ from cw_snapshot.lab.topology import (
 names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", fullmatch=True)
 
 
-@given(names, st.integers(1, MOST_NODES), st.integers(1, MOST_NICS), st.integers(64, 127))
+@given(names, st.integers(1, MAX_NODES), st.integers(1, MAX_NICS), st.integers(64, 127))
 def test_every_address_is_of_the_block_and_of_one_nic(name: str, nodes: int, nics: int, block: int) -> None:
-    plan = LabPlan(name, nodes, nics, block)
+    plan = LabTopology(name, nodes, nics, block)
     ports = [port for node in plan.members for port in (node.management, *node.nics)]
     addresses = [plan.host_address.ip, *(port.ipv4.ip for port in ports)]
     assert len(set(addresses)) == len(addresses)
@@ -32,9 +32,9 @@ def test_every_address_is_of_the_block_and_of_one_nic(name: str, nodes: int, nic
     assert plan.gateway not in map(str, addresses)
 
 
-@given(names, st.integers(1, MOST_NODES), st.integers(1, MOST_NICS))
+@given(names, st.integers(1, MAX_NODES), st.integers(1, MAX_NICS))
 def test_interface_names_are_short_and_unique(name: str, nodes: int, nics: int) -> None:
-    plan = LabPlan(name, nodes, nics, 64)
+    plan = LabTopology(name, nodes, nics, 64)
     in_switch = [*plan.bridges, *(p.name for n in plan.members for p in (n.management, *n.nics))]
     assert len(set(in_switch)) == len(in_switch)
     assert max(map(len, [*in_switch, host_interface(name)])) <= 15
@@ -42,14 +42,14 @@ def test_interface_names_are_short_and_unique(name: str, nodes: int, nics: int) 
 
 @given(names, names)
 def test_labs_do_not_take_each_others_namespaces(one: str, other: str) -> None:
-    plan = LabPlan(one, 3, 1, 64)
-    assert all(belongs(namespace, one) for namespace in plan.namespaces)
+    plan = LabTopology(one, 3, 1, 64)
+    assert all(belongs_to_lab(namespace, one) for namespace in plan.namespaces)
     if one != other:
-        assert not any(belongs(namespace, other) for namespace in plan.namespaces)
+        assert not any(belongs_to_lab(namespace, other) for namespace in plan.namespaces)
 
 
 def test_a_lab_named_like_anothers_node() -> None:
-    assert not any(belongs(namespace, "a") for namespace in LabPlan("a.n1", 2, 1, 64).namespaces)
+    assert not any(belongs_to_lab(namespace, "a") for namespace in LabTopology("a.n1", 2, 1, 64).namespaces)
 
 
 @given(st.lists(st.integers(60, 130)), st.integers(0, 1000))

@@ -100,7 +100,7 @@ class Talk:
         """Of old addresses, on all nodes."""
         found = []
         for node in self.lab.plan.members:
-            listed = namespaces.run([*namespaces.entering(node.namespace), "nft", "list", "tables"])
+            listed = namespaces.run([*namespaces.command_prefix(node.namespace), "nft", "list", "tables"])
             found += [f"{node.name} {line}" for line in listed.splitlines() if "cw-snapshot" in line]
         return found
 
@@ -121,7 +121,7 @@ def test_elsewhere_and_back(talk: Talk) -> None:
     talk.start("n1,n2")
     first = talk.take()
     talk.kill()
-    stranger = [*namespaces.entering(talk.lab.node("n1").namespace), sys.executable, "-c", STRANGER]
+    stranger = [*namespaces.command_prefix(talk.lab.node("n1").namespace), sys.executable, "-c", STRANGER]
     with subprocess.Popen(stranger, stdout=subprocess.PIPE) as at_old_address:
         try:
             talk.restore(first, "n3,n4")
@@ -155,7 +155,7 @@ def test_restored_by_criu_alone(talk: Talk) -> None:
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CRIU": criu, "HOLD": str(go)}
     scripts = []
     for node in ("n1", "n2"):  # the second only when the first could speak, and would be answered by nobody
-        command = [*namespaces.entering(talk.lab.node(node).namespace), plain / node / "restore.sh"]
+        command = [*namespaces.command_prefix(talk.lab.node(node).namespace), plain / node / "restore.sh"]
         script = talk.engine.other_process(command, env=environment)
         rebuilt = plain / node / "rebuilt"
         eventually(f"{node} is rebuilt", lambda r=rebuilt, s=script: r.exists() or s.poll() is not None)  # type: ignore[misc]

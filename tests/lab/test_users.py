@@ -32,7 +32,7 @@ def test_nodes_check_the_owner_and_record_the_caller(engine: Engine, make_lab: M
     engine.store.cluster.save(record)
 
     users.ok("take", "job", "--stop")
-    engine.store.cluster.note(record, lease=30)  # only root can get one
+    engine.store.cluster.update(record, lease=30)  # only root can get one
     users.ok("restore", "latest:job", "--nodes", "n2")
     engine.ok("migrate", "job", "--from", "n2", "--to", "n1")
     users.ok("stop", "job")

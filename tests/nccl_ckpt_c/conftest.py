@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.network.nccl.control import Status, checked
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus, validate_status
 from cw_snapshot.snapshot.network.nccl.plugin_control import control_socket
 from tests import fake_nccl
 from tests.build import compile_cc
@@ -69,17 +69,17 @@ class Rank:
         connection.connect(self.address)
         return connection
 
-    def raw(self, line: bytes) -> Status:
+    def raw(self, line: bytes) -> NcclStatus:
         with self.connect() as connection, connection.makefile() as answer:
             connection.sendall(line + b"\n")
             return dict(json.load(answer))
 
-    def tell(self, line: str = "status") -> Status:
+    def tell(self, line: str = "status") -> NcclStatus:
         answer = self.raw(line.encode())
         assert "error" not in answer
-        return checked(answer)
+        return validate_status(answer)
 
-    def reach(self, state: str) -> Status:
+    def reach(self, state: str) -> NcclStatus:
         until(lambda: self.tell()["state"] == state)
         return self.tell()
 

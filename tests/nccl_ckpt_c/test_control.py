@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.network.nccl.control import checked
+from cw_snapshot.snapshot.network.nccl.control import validate_status
 from tests.nccl_ckpt_c.conftest import LONG_MS, Rank, Start, down, prepare, step, take, until, up, works
 
 PORT, ADDRESS = slice(37, 41), slice(41, 49)
@@ -95,7 +95,7 @@ def test_any_lines_get_an_answer_and_leave_a_way_on(start: Start) -> None:
             step([rank], command, state)
         for line in lines:
             answer = rank.raw(line)
-            assert "error" in answer or checked(answer)
+            assert "error" in answer or validate_status(answer)
         until(lambda: rank.tell("resume")["state"] == "running")
         assert rank("reduce(a)") == 0
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.forks import KEEPS
+from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
 from cw_snapshot.snapshot.network.nccl.control import NcclRanks
 from tests import fake_gpu
 from tests.fake_gpu import HOST_MEMORY, HOST_MEMORY_AT
@@ -152,7 +152,7 @@ def test_a_descriptor_is_passed_to_a_program(process: Process, device: str, how:
 
 @pytest.mark.parametrize(("value", "keeps"), [("1", True), ("0", False), ("", False)])
 def test_the_setting(process: Process, value: str, keeps: bool) -> None:
-    rank = process(**{KEEPS: value})
+    rank = process(**{KEEP_GPU_VARIABLE: value})
     assert (not changed(rank)) == keeps
     assert len(in_child(rank, "mapped()")) == 3 * keeps  # that of nvidia-uvm is never inherited
 

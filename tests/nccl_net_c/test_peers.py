@@ -56,7 +56,7 @@ def start_peer(tmp_path: Path) -> Iterator[StartPeer]:
 
 def lanes(pid: int) -> list[dict[str, Any]]:
     """Those of the only communicator of a process."""
-    answer = net_control.ask(pid, "stats")
+    answer = net_control.request(pid, "stats")
     assert answer is not None
     (comm,) = answer["communicators"]
     return [lane for lane in comm["lanes"] if lane["nic"]]
@@ -126,7 +126,7 @@ def test_every_lane_has_its_share(pair: Pair, size: int, count: int) -> None:
     """Of one large message, and of small ones that come one by one."""
     for _ in range(count):
         pair.carry(b"x" * size)
-    answer = net_control.ask(os.getpid(), "stats")
+    answer = net_control.request(os.getpid(), "stats")
     assert answer is not None
     for comm in answer["communicators"]:
         assert all(lane["bytes"] for lane in comm["lanes"] if lane["nic"])
@@ -135,16 +135,16 @@ def test_every_lane_has_its_share(pair: Pair, size: int, count: int) -> None:
 def test_rest_and_resume(pair: Pair) -> None:
     """Quiet for a snapshot: no socket of a connection is left; what was asked meanwhile is done later."""
     pair.carry(b"before")
-    answer = net_control.ask(os.getpid(), "quiesce 100")
+    answer = net_control.request(os.getpid(), "quiesce 100")
     assert answer is not None
     assert answer["flow"] == "at rest"
     assert {lane["state"] for comm in answer["communicators"] for lane in comm["lanes"]} == {"down"}
     sent = pair.send(b"x" * SIZE)
     received, (buffer,) = pair.receive((SIZE, 0))
     assert pair.plugin.test(received) is None
-    answer = net_control.ask(os.getpid(), "remap 127.0.0.1 127.0.0.1")
+    answer = net_control.request(os.getpid(), "remap 127.0.0.1 127.0.0.1")
     assert answer is not None
-    assert net_control.ask(os.getpid(), "resume")
+    assert net_control.request(os.getpid(), "resume")
     pair.wait(received)
     pair.wait(sent)
     assert buffer.raw == b"x" * SIZE + b"?"
@@ -161,23 +161,23 @@ def test_a_peer_that_resumes_much_later(
     assert peer.stdout is not None
     peer.stdout.readline()
     for pid in (os.getpid(), peer.pid):
-        assert net_control.ask(pid, "quiesce 100")
-    assert net_control.ask(os.getpid(), "resume")
+        assert net_control.request(pid, "quiesce 100")
+    assert net_control.request(os.getpid(), "resume")
     buffer = ctypes.create_string_buffer(SIZE)
     sent = until(lambda: plugin.isend(comm, ctypes.addressof(buffer), SIZE))
     deadline = time.monotonic() + 1.5
     while time.monotonic() < deadline:
         assert plugin.test(sent) is None
         time.sleep(0.01)
-    assert net_control.ask(peer.pid, "resume")
+    assert net_control.request(peer.pid, "resume")
     until(lambda: plugin.test(sent))
 
 
 def test_control_refuses_nonsense(pair: Pair) -> None:
     for line in ("dance", "remap here there"):
         with pytest.raises(net_control.PluginRefusedError):
-            net_control.ask(os.getpid(), line)
-    assert net_control.ask(os.getppid(), "stats") is None
+            net_control.request(os.getpid(), line)
+    assert net_control.request(os.getppid(), "stats") is None
 
 
 @pytest.mark.parametrize("in_file", [True, False])

@@ -36,7 +36,7 @@ def play(events: Callable[[Profiler], None], version: int = 6) -> dict[int, int]
     """Milliseconds inside collectives, at each mark."""
     profiler = Profiler(profiler_plugin(), 2**64 - 1, 8, 3, version)
     events(profiler)
-    reply: Any = plugin_control.ask(os.getpid(), "waits 3600000", timedelta(minutes=1), kind="profiler")
+    reply: Any = plugin_control.request(os.getpid(), "waits 3600000", timedelta(minutes=1), kind="profiler")
     profiler.finalize()
     (comm,) = reply["communicators"]
     assert (comm["id"], comm["ranks"], comm["rank"]) == (str(2**64 - 1), 8, 3)
@@ -86,7 +86,7 @@ def test_threads_with_sanitizers(tmp_path: Path, sanitizers: tuple[str, ...]) ->
     with subprocess.Popen(["setarch", "-R", program], stdin=subprocess.PIPE) as job:
         eventually("it listens", lambda: plugin_control.control_socket(job.pid, "profiler"), 60)
         for ms in range(200):
-            assert plugin_control.ask(job.pid, f"waits {ms}", kind="profiler")
+            assert plugin_control.request(job.pid, f"waits {ms}", kind="profiler")
     assert job.returncode == 0
 
 
@@ -97,7 +97,7 @@ def test_the_net_plugin_brings_no_profiler() -> None:
 
 def test_only_chunks_with_a_buffer_count_as_waits(pair: Pair) -> None:
     def waiting() -> set[str]:
-        reply: Any = plugin_control.ask(os.getpid(), "waits 3600000")
+        reply: Any = plugin_control.request(os.getpid(), "waits 3600000")
         return {lane["role"] for lane in reply["lanes"] if lane["waited_us"]}
 
     pair.carry(b"small")

@@ -182,12 +182,12 @@ def test_who_rests_refuses_nobody(plugin: Plugin, listening: socket.socket) -> N
     """A refusal tells that a process has ended. Who heard nothing of the rest hears silence, and waits."""
     _, lanes = accept(plugin, listening.getsockname()[1])
     address = lanes[0].connection.getpeername()
-    assert net_control.ask(os.getpid(), "quiesce 100")
+    assert net_control.request(os.getpid(), "quiesce 100")
     with socket.socket() as knock:
         knock.settimeout(0.3)
         with pytest.raises(TimeoutError):
             knock.connect(address)
-    assert net_control.ask(os.getpid(), "resume")
+    assert net_control.request(os.getpid(), "resume")
     socket.create_connection(address, 5).close()
 
 
@@ -205,9 +205,9 @@ def test_a_rest_that_is_given_up(
     first(lanes, DATA)  # never acknowledged: it stays under way
 
     with ThreadPoolExecutor() as pool:
-        asked = pool.submit(net_control.ask, os.getpid(), "quiesce 60000")
+        asked = pool.submit(net_control.request, os.getpid(), "quiesce 60000")
         until(lambda: flow() == "draining" or None)
-        assert net_control.ask(os.getpid(), "resume")
+        assert net_control.request(os.getpid(), "resume")
         with pytest.raises(net_control.PluginRefusedError, match="resumed before"):
             asked.result(20)
     listening.close()
@@ -221,7 +221,7 @@ def test_a_rest_that_is_given_up(
 
 
 def flow() -> str:
-    answer = net_control.ask(os.getpid(), "stats")
+    answer = net_control.request(os.getpid(), "stats")
     assert answer is not None
     return str(answer["flow"])
 

@@ -173,7 +173,7 @@ def diagnostics(cw: Command) -> dict[str, Any]:
         "lab mend": cw("lab mend", "n1", "eth0"),
     }
     cw("run", "--job-id", "aborted", *NODES, "--", "sleep", "3600")
-    agent = agents.running(lab.folder, lab.node("n2"))
+    agent = agents.agent_pid(lab.folder, lab.node("n2"))
     assert agent is not None
     before = set(cw.engine.state.glob("operations/*/operation.json"))
     os.kill(agent, signal.SIGSTOP)  # the take waits for it

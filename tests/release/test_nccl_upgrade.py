@@ -61,7 +61,7 @@ def test_a_rolling_upgrade(job: NcclJob, before: Command) -> None:
         restart_agent(lab, "n2")
         network.cut(lab.plan, lab.node("n2"), "eth0", silent=True)
         job.take_fails(3, "n1 does not reach n2", "too old")
-        network.mend(lab.plan, lab.node("n2"), "eth0")
+        network.repair(lab.plan, lab.node("n2"), "eth0")
         job.trains()
         assert not job.take()["notes"]
         job.ends_well()

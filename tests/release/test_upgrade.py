@@ -172,8 +172,8 @@ def restart_agent(lab: labs.Lab, name: str) -> set[str]:
                 found.add(Path(f"/proc/{pid}/comm").read_text().strip())
         return found
 
-    os.kill(agents.running(lab.folder, node), signal.SIGTERM)
-    eventually("the agent ends", lambda: agents.running(lab.folder, node) is None)
+    os.kill(agents.agent_pid(lab.folder, node), signal.SIGTERM)
+    eventually("the agent ends", lambda: agents.agent_pid(lab.folder, node) is None)
     eventually("its spawner ends", lambda: "cw-spawner" not in programs())
     stayed = programs()
     assert agents.start_missing(lab.plan, lab.folder) == [name]

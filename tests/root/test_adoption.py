@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory.staging import mappings
-from cw_snapshot.snapshot.memory.staging.page_staging import Staging
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, eventually
 
@@ -125,14 +125,14 @@ def test_a_restore_adopts_families_if_criu_has_room(
     ask(engine, root, signal.SIGUSR1)
     before = look(engine, root)
     engine.take("job", "--stop")
-    stagings, attach, around = [], Staging.attach, mappings.around
-    monkeypatch.setattr(Staging, "attach", lambda self, criu: (stagings.append(self), attach(self, criu)))
+    stagings, attach, around = [], PageStaging.attach, mappings.layout_for_process
+    monkeypatch.setattr(PageStaging, "attach", lambda self, criu: (stagings.append(self), attach(self, criu)))
     if not room:
-        too_large = mappings.Window(0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0, 0, 1 << 60)
-        monkeypatch.setattr(mappings, "around", lambda *words: [*around(*words), too_large])
+        too_large = mappings.StagingMapping(0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, 0, 0, 1 << 60)
+        monkeypatch.setattr(mappings, "layout_for_process", lambda *words: [*around(*words), too_large])
     repository = Repository.open(engine.repository)
-    here = ThisMachine(engine.store, load_settings(engine.environment, {}))
-    restore(RestoreRequest(repository.find("latest:job")), here, repository, Quiet())
+    here = LocalExecutor(engine.store, load_settings(engine.environment, {}))
+    restore(RestoreRequest(repository.find("latest:job")), here, repository, NoProgress())
     assert (stagings[0].adopted_bytes > 90 * MIB) == room
     after = look(engine, engine.root("job"))
     assert after["content"] == before["content"]

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import cw_snapshot as cw
-from cw_snapshot.cli.manual.known_names import Kind, known_names
-from cw_snapshot.coordinator.records.operation_records import by_age, read_record
+from cw_snapshot.cli.manual.known_names import NameKind, known_names
+from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
 from tests.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -33,7 +33,7 @@ def test_the_import_is_lazy_and_every_name_is_documented() -> None:
         "cw_snapshot"
     ]
     assert Path(cw.__file__).with_name("py.typed").exists()
-    manual = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
     assert all(getattr(cw, name).__doc__ and f"`{name}" in manual for name in cw.__all__)
 
 
@@ -49,7 +49,7 @@ def test_take_and_restore(engine: Engine, where: cw.Options) -> None:
     assert taken.stopped_job and taken.pages["stored_bytes"] and taken.processes and taken.durable_seconds
     (found,) = cw.snapshots(**where)
     assert (found.snapshot, found.name, found.created.utcoffset()) == (taken.snapshot, "best", timedelta())
-    assert "best" in known_names(Kind.SNAPSHOT, where)
+    assert "best" in known_names(NameKind.SNAPSHOT, where)
     assert cw.restore(found, files="rewind", **where).incarnation == 1
     engine.wait_lines("counter", 2)
     (job,) = cw.jobs(**where)
@@ -86,7 +86,9 @@ def test_signals_for_the_operation_spare_the_caller(
 
     with ThreadPoolExecutor() as pool:
         taking = pool.submit(take)
-        while not (records := [record for record in map(read_record, by_age(engine.state)) if record]):
+        while not (
+            records := [record for record in map(read_record, operations_by_age(engine.state)) if record]
+        ):
             assert not wait([taking], 0.001).done, taking.exception()
         assert records[0]["command"]["pid"] != os.getpid()
         os.kill(records[0]["command"]["pid"], number)

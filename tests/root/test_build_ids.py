@@ -38,7 +38,9 @@ def test_criu_finds_the_same_in_broken_files(engine: Engine) -> None:
     reader = open_tree(repository, repository.read_commit(repository.find("latest:reader")).nodes[0].ref)
     for name, data in reader.read_files(["image/files.img"]).items():
         (images / name.removeprefix("image/")).write_bytes(data)
-    found = {r.path: r.build_id for r in file_records.records(images) if r.path.startswith(str(folder))}
+    found = {
+        r.path: r.build_id for r in file_records.records_in_images(images) if r.path.startswith(str(folder))
+    }
     assert len(found) == 700
     assert len(set(found.values())) > 100
     assert found == {str(path): build_id(path) for path in folder.iterdir()}

@@ -36,7 +36,7 @@ def said(engine: Engine, lines: int) -> str:
 
 
 def tables(engine: Engine) -> set[str]:
-    ours = {lock.own_table("take", path.name) for path in engine.state.glob("operations/*")}
+    ours = {lock.operation_table("take", path.name) for path in engine.state.glob("operations/*")}
     return ours & {name for _, name in nft.tables()}
 
 

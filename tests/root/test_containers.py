@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import plugin_path
 from cw_snapshot.snapshot.preflight.job import isolation_findings
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
-from cw_snapshot.snapshot.take.held_namespaces import entrance
+from cw_snapshot.snapshot.take.held_namespaces import hold_host_namespaces
 from tests.engine import COMMAND, COUNTER, Done, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
@@ -125,7 +125,7 @@ def failures(done: Done) -> list[str]:
 
 def test_criu_never_runs_in_another_root_folder(engine: Engine) -> None:
     with pytest.raises(PreflightRefusedError) as refused:
-        entrance(sleeper(engine, with_own_root(engine)))
+        hold_host_namespaces(sleeper(engine, with_own_root(engine)))
     assert "it has another root folder" in refused.value.evidence[0]
 
 
@@ -134,7 +134,7 @@ def test_criu_never_runs_among_other_programs(engine: Engine, place: str) -> Non
     covered = {"system": Path("/usr/bin/setpriv"), "criu": find_criu().binary, "plugin": plugin_path()}[place]
     script = f"mount --bind /bin/false '{covered}'; sleep 600; :"
     with pytest.raises(PreflightRefusedError) as refused:
-        entrance(sleeper(engine, ["unshare", "--mount"], script))
+        hold_host_namespaces(sleeper(engine, ["unshare", "--mount"], script))
     assert f"{covered.name} is not ours" in refused.value.evidence[0]
 
 
@@ -174,7 +174,7 @@ def test_a_container_s_job_comes_back_in_a_container_only(engine: Engine) -> Non
     assert taken.code == 0, taken.err
     here = engine.run("restore", "latest:job", "--plan")
     # The tests themselves may run in a container.
-    expected = (0, False) if namespaces.inside() else (3, True)
+    expected = (0, False) if namespaces.running_in_container() else (3, True)
     assert (here.code, "ran in a container" in here.err) == expected, here.err
     again = [*with_own_root(engine), "sh", "-c", '"$0" restore latest:job && exec sleep 600', str(COMMAND)]
     second = engine.other_process(again, env=engine.environment)

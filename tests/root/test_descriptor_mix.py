@@ -16,7 +16,7 @@ from random import Random as Dice
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take_errors import obstacles
+from cw_snapshot.coordinator.node.operations.take_errors import restore_obstacles
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.netns import network_of
 from tests import surroundings
@@ -136,7 +136,7 @@ def test_what_is_opened_after_preflight_counts(
     engine.job("mix", [sys.executable, "-u", "-c", code], cwd=lasting)
     said(engine, "ready")
     after(monkeypatch, "open", lambda: is_right(engine, lasting))
-    (obstacle,) = obstacles(take_here(engine, "mix").findings)
+    (obstacle,) = restore_obstacles(take_here(engine, "mix").findings)
     assert "fanotify" in obstacle and " fd 3]" in obstacle
 
 

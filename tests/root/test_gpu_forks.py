@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.gpu.forks import KEEPS
+from cw_snapshot.snapshot.gpu.forks import KEEP_GPU_VARIABLE
 from tests import fake_gpu, fake_nccl
 from tests.build import JOBS, compile_c
 from tests.engine import Engine
@@ -81,7 +81,10 @@ def test_a_take_meets_workers_that_have_just_been_forked(
 
 @pytest.mark.parametrize(
     ("options", "variables", "fix"),
-    [(["--gpu"], {KEEPS: "1"}, f"start the job without {KEEPS}"), ([], {}, "start the job with `run --gpu`")],
+    [
+        (["--gpu"], {KEEP_GPU_VARIABLE: "1"}, f"start the job without {KEEP_GPU_VARIABLE}"),
+        ([], {}, "start the job with `run --gpu`"),
+    ],
     ids=["setting", "no-library"],
 )
 def test_workers_that_keep_the_devices_are_refused(

@@ -15,8 +15,8 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
-from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests import fake_gpu
 from tests.engine import Engine, eventually, shadows_of
 
@@ -53,10 +53,10 @@ def gpu_job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @contextmanager
-def after_the_pause(engine: Engine, kind: type[NodeTake]) -> Iterator[NodeTake]:
-    limits = deadlines.take_limits(deadlines.JobSize(2, 1 << 30), timedelta(seconds=60), stop=False)
+def after_the_pause(engine: Engine, kind: type[TreeTake]) -> Iterator[TreeTake]:
+    limits = deadlines.take_limits(deadlines.DeadlineInputs(2, 1 << 30), timedelta(seconds=60), stop=False)
     take = kind(tree.find(engine.root("job")), criu=find_criu(), name=f"memory-{os.getpid()}", limits=limits)
-    first = (take.prepare, take.lock, take.hold) if isinstance(take, GpuNodeTake) else ()
+    first = (take.prepare, take.lock, take.hold) if isinstance(take, GpuTreeTake) else ()
     try:
         for step in (*first, take.open, take.stop, take.skeleton, take.shadow, take.go):
             step()
@@ -70,7 +70,7 @@ def anonymous_mib(*pids: int) -> int:
 
 
 def test_the_copy_exists_once_and_shrinks_as_it_is_read(engine: Engine, gpu_job: None) -> None:
-    with after_the_pause(engine, GpuNodeTake) as take:
+    with after_the_pause(engine, GpuTreeTake) as take:
         (source,) = (stream.source for stream in take.streams() if stream.name.startswith("pages/"))
         (shadow,) = shadows_of(engine, "job")
         start, _ = max(source.runs(), key=lambda run: run[1])
@@ -89,7 +89,7 @@ def test_the_copy_exists_once_and_shrinks_as_it_is_read(engine: Engine, gpu_job:
 def test_the_pages_of_a_family_outlast_those_of_its_members(engine: Engine) -> None:
     engine.job("job", [sys.executable, "-c", FORKS])
     eventually("both are there", lambda: len(engine.log("job")) == 2)
-    with after_the_pause(engine, NodeTake) as take:
+    with after_the_pause(engine, TreeTake) as take:
         take._shrinking = frozenset(member.pid for member in take.tree.living)
         family, *members = take.streams()[:3]
         shadows = shadows_of(engine, "job")

@@ -51,8 +51,8 @@ def test_a_stranger_does_not_speak_for_a_job(engine: Engine, plugin: list[str]) 
 
 def test_patience_is_for_the_whole_answer(engine: Engine, plugin: list[str]) -> None:
     with pytest.raises(net_control.PluginSilentError, match="timed out"):
-        net_control.ask(beside(engine, *plugin, "drips"), "stats", timedelta(seconds=0.3))
+        net_control.request(beside(engine, *plugin, "drips"), "stats", timedelta(seconds=0.3))
 
 
 def test_other_sockets_may_have_any_name(engine: Engine, plugin: list[str]) -> None:
-    assert net_control.ask(beside(engine, "unshare", "--net", *plugin, "bytes"), "stats") is None
+    assert net_control.request(beside(engine, "unshare", "--net", *plugin, "bytes"), "stats") is None

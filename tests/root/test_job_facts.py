@@ -12,7 +12,7 @@ from unittest.mock import ANY
 import pytest
 
 from cw_snapshot.snapshot.cost import tree_size
-from cw_snapshot.snapshot.cost.predict import JobFacts, Pace, Rates, predict
+from cw_snapshot.snapshot.cost.predict import Calibration, MeasuredRates, TreeSize, predict
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, supported_categories
 from tests.build import compile_c
@@ -33,7 +33,7 @@ def shape(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return compile_c([source], tmp_path_factory.mktemp("shape") / "shape", "-lpthread")
 
 
-Facts = Callable[..., JobFacts]
+Facts = Callable[..., TreeSize]
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def facts() -> Iterator[Facts]:
     """Start a program, wait until it is ready, and look at it."""
     running = []
 
-    def look(*command: object) -> JobFacts:
+    def look(*command: object) -> TreeSize:
         process = subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True)
         running.append(process)
         assert process.stdout is not None
@@ -70,8 +70,8 @@ def test_small_and_huge_pages(shape: Path, facts: Facts) -> None:
     for found in (small, huge, mixed):
         assert abs(found.private_bytes - 64 * MIB) < NEAR
     assert abs(small.page_table_bytes - huge.page_table_bytes) < 64 << 10  # VmPTE tells nothing
-    rates = Rates(1e8, "test")
-    pauses = [predict(found, Pace(), rates).pause_seconds for found in (huge, mixed, small)]
+    rates = MeasuredRates(1e8, "test")
+    pauses = [predict(found, Calibration(), rates).pause_seconds for found in (huge, mixed, small)]
     assert pauses == sorted(pauses)
 
 
@@ -113,7 +113,7 @@ def test_pinned_memory(built: dict[str, Path], facts: Facts) -> None:
     """A buffer registered with io_uring: the kernel copies it in every fork."""
     found = facts(*COUNTING_PINS, built["pinned"], 4)
     assert 4 * MIB <= found.pinned_bytes < 5 * MIB
-    prediction = predict(found, Pace(), Rates(1e8, "test"))
+    prediction = predict(found, Calibration(), MeasuredRates(1e8, "test"))
     assert prediction.parts.pinned > 0.0006
     assert prediction.extra_memory_bytes >= 4 * MIB
     assert prediction.to_json()["pinned_bytes"] == found.pinned_bytes
@@ -123,7 +123,7 @@ def test_a_process_that_ends_meanwhile(shape: Path, facts: Facts, monkeypatch: p
     descriptors = procfs.descriptors
     asked: list[int] = []
 
-    def vanishing(pid: int) -> list[procfs.Descriptor]:
+    def vanishing(pid: int) -> list[procfs.OpenDescriptor]:
         asked.append(pid)
         if len(asked) == 2:
             raise procfs.ProcessGoneError(pid=pid)
@@ -144,7 +144,7 @@ def test_reserved_memory_counts_where_there_are_no_scans(monkeypatch: pytest.Mon
         monkeypatch.setattr(tree_size, "supported_categories", lambda: 0)
         found = tree_size.read(me)
         assert found.reserved_bytes >= RESERVED
-        assert predict(found, Pace(), Rates(1e8, "test")).parts.reserved > 0.1
+        assert predict(found, Calibration(), MeasuredRates(1e8, "test")).parts.reserved > 0.1
     finally:
         memory.close()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.coordinator.node.operations.take_errors import SnapshotLostError
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import Engine
 from tests.take_here import take_here
 
@@ -13,13 +13,13 @@ pytestmark = pytest.mark.root
 
 
 def test_a_take_says_that_the_machine_stood_still(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    go = NodeTake.go
+    go = TreeTake.go
 
-    def an_hour_later(node: NodeTake) -> None:
+    def an_hour_later(node: TreeTake) -> None:
         node.times.begin -= 3600
         go(node)
 
-    monkeypatch.setattr(NodeTake, "go", an_hour_later)
+    monkeypatch.setattr(TreeTake, "go", an_hour_later)
     engine.counter()
     with pytest.raises(SnapshotLostError, match="was paused for 360"):
         take_here(engine, "counter")

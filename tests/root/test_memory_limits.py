@@ -105,7 +105,7 @@ def test_who_reads_a_dropped_shadow_hurries(monkeypatch: pytest.MonkeyPatch) -> 
         reading.set()
         done.wait()
 
-    monkeypatch.setattr(MemoryWatch, "_tightest", lambda watch: (-1, watch.look()[0]))
+    monkeypatch.setattr(MemoryWatch, "_tightest", lambda watch: (-1, watch.read_limits()[0]))
     thread = threading.Thread(target=read)
     thread.start()
     reading.wait()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.guard import Guard, put_right
+from cw_snapshot.snapshot.guard import Guard, repair_job
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.network import lock, socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses
@@ -61,12 +61,12 @@ def test_a_guard_leaves_no_orphan(listener: socket.socket, address: str, *, alre
     work = WorkFolder(f"orphans-{os.getpid()}")
     guard = Guard(work, "restore", os.getpid(), give_up=timedelta(seconds=1), log=Path(os.devnull))
     try:
-        guard.root(tree.pid)
-        guard.lock_table("held")
+        guard.record_root(tree.pid)
+        guard.record_lock_table("held")
         if already_dead:
             tree.kill()
             tree.wait()
-        put_right(work.path)
+        repair_job(work.path)
     finally:
         work.remove()
         guard.close()
@@ -101,7 +101,7 @@ def test_a_connection_from_before_is_not_redirected(listener: socket.socket) -> 
 
 def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
     old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
-    old_addresses.spare(_PORT)
+    old_addresses.exempt_port(_PORT)
     with socket.create_connection(("127.0.0.9", _PORT)), listener.accept()[0] as peer:
         assert peer.getsockname()[0] == "::ffff:127.0.0.9"
 
@@ -109,7 +109,7 @@ def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
 @pytest.mark.usefixtures("listener")
 def test_a_spared_udp_port_is_not_redirected() -> None:
     old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
-    old_addresses.spare(_PORT, "udp")
+    old_addresses.exempt_port(_PORT, "udp")
     with socket.socket(type=socket.SOCK_DGRAM) as decider, socket.socket(type=socket.SOCK_DGRAM) as asker:
         decider.bind(("127.0.0.9", _PORT))
         decider.settimeout(30)

@@ -20,12 +20,12 @@ from cw_snapshot.coordinator.state import read_json, write_json
 from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.guard import TreeBusyError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.migration.paused_peer import Bystander
-from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.migration.source import CopyLostError
-from cw_snapshot.snapshot.migration.target import check
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.restore.tree_restore import RestoreRefusedError
+from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from tests.criu_variants import Variant, criu_of
 from tests.engine import alive, eventually
 from tests.mover import LIMITS, Job, Move, on
@@ -93,7 +93,7 @@ def test_an_abort_does_not_wait_for_a_dead_link(job: Job) -> None:
     before, move = observe(job), Move(job)
     move.ahead()
     with pytest.raises(TreeBusyError):
-        Bystander(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS).open()
+        PausedPeer(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS).open()
     move.link.clear()
     move.skeleton()
     move.abort()
@@ -109,7 +109,7 @@ def test_the_guards_undo_a_move_whose_workers_die(job: Job, tmp_path: Path) -> N
         move.skeleton()
         with on(job.there):
             move.arrival.rebuild(lambda made: write_json(record, made.to_json()))
-        assert not Parked.from_json(read_json(record)).clear_away()
+        assert not PausedTree.from_json(read_json(record)).undo_file_changes()
         os.kill(os.getpid(), signal.SIGKILL)
 
     worker = multiprocessing.get_context("fork").Process(target=work)
@@ -117,7 +117,7 @@ def test_the_guards_undo_a_move_whose_workers_die(job: Job, tmp_path: Path) -> N
     worker.join()
     assert worker.exitcode == -signal.SIGKILL
     eventually("nothing is left", lambda: not job.tables() and not shadows(job))
-    eventually("its files are gone", Parked.from_json(read_json(record)).clear_away)
+    eventually("its files are gone", PausedTree.from_json(read_json(record)).undo_file_changes)
     assert observe(job) == before
 
 
@@ -161,11 +161,11 @@ def test_obstacles_are_found_before_any_pause(job: Job) -> None:
     departure = Move(job).departure
     assert departure.sample_changes(timedelta()) < 4 * MIB
     with on(job.there):
-        assert check(departure.outline(), AddressMap({}), job.criu) == []
+        assert check_target(departure.requirements(), AddressMap({}), job.criu) == []
     job.ask("lock")
     with on(job.here):
-        outline = departure.outline() | {"bytes": 1 << 60, "mapped": [str(job.folder / "absent.so")]}
-        codes = {finding.code for finding in check(outline, AddressMap({}), job.criu)}
+        outline = departure.requirements() | {"bytes": 1 << 60, "mapped": [str(job.folder / "absent.so")]}
+        codes = {finding.code for finding in check_target(outline, AddressMap({}), job.criu)}
     assert codes == {"file-lock", "port-in-use", "no-room", "file-missing"}
 
 
@@ -185,7 +185,7 @@ def test_a_lock_that_the_source_holds_on_a_shared_file_stops_the_move(job: Job) 
 def test_a_tree_is_lost_as_soon_as_its_init_is_killed(job: Job) -> None:
     """Its processes are killed only when the init gets a CPU to exit on."""
     tree.stop(found := tree.find(job.root), LIMITS.open)
-    parked, cpus = Parked.of(found, LIMITS.open), os.sched_getaffinity(0)
+    parked, cpus = PausedTree.of(found, LIMITS.open), os.sched_getaffinity(0)
     assert parked.intact()
     os.sched_setscheduler(parked.init, os.SCHED_IDLE, os.sched_param(0))
     try:
@@ -200,12 +200,12 @@ def test_a_tree_is_lost_as_soon_as_its_init_is_killed(job: Job) -> None:
 def test_a_bystander_notices_nothing(job: Job) -> None:
     before = observe(job)
     for parks in (False, True):
-        bystander = Bystander(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS)
+        bystander = PausedPeer(tree.find(job.root), name=secrets.token_hex(4), limits=LIMITS)
         bystander.open()
         bystander.stop()
         if parks:
-            parked = bystander.park()
-            bystander.hand_over()
+            parked = bystander.paused_tree()
+            bystander.dismiss_guard()
             bystander.end()
             assert parked.intact()
             parked.resume()

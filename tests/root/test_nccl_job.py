@@ -85,7 +85,7 @@ def test_ranks_stay_down_while_nvidia_smi_is_slow(job: NcclJob) -> None:
         )
     job.wait("it is asked", asked.exists)
     time.sleep(6)  # longer than the lease
-    states = {status["state"] for status in NcclRanks(job.processes()).tell("status")}
+    states = {status["state"] for status in NcclRanks(job.processes()).send("status")}
     smi.unlink()
     job.use_gpu(GPU)
     asked.unlink()

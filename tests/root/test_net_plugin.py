@@ -22,15 +22,15 @@ def test_rests_for_its_snapshot(engine: Engine, tmp_path: Path) -> None:
     engine.job("talk", [program, net_plugin(), "both", tmp_path, *options])
 
     def carried() -> int:
-        answer = net_control.ask(engine.root("talk"), "stats") or {"communicators": []}
+        answer = net_control.request(engine.root("talk"), "stats") or {"communicators": []}
         return sum(lane["bytes"] for comm in answer["communicators"] for lane in comm["lanes"])
 
     eventually("it talks", carried)
-    assert net_control.ask(engine.root("talk"), "quiesce 100")
+    assert net_control.request(engine.root("talk"), "quiesce 100")
     before = carried()
     engine.take("talk", "--stop")
     engine.restore("latest:talk")
     assert carried() == before
-    assert net_control.ask(engine.root("talk"), "resume")
+    assert net_control.request(engine.root("talk"), "resume")
     assert engine.run("wait", "talk").code == 0, engine.log("talk")
     assert '"messages":3000' in engine.log("talk")[-1]

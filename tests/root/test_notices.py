@@ -20,7 +20,7 @@ from tests.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 
-PAGE = Path(__file__).parents[2] / "docs" / "what-a-job-notices.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/what-a-job-notices.md"
 WHO = ("leader", "thread")
 
 

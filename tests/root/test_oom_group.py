@@ -20,8 +20,8 @@ import pytest
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.node.operations.take_errors import PauseTooLongError, ShadowsDoNotFitError
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.settings import Settings
@@ -29,7 +29,7 @@ from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, alive, eventually, shadows_of
 from tests.groups import control_group, inside, limit_memory, memory_used, oom_kills, with_oom_group
@@ -89,13 +89,15 @@ def take_job(engine: Engine, seconds: float = 60, **options: bool) -> TakeReport
     pause = timedelta(seconds=seconds)
     settings = Settings(engine.state, str(engine.repository), max_pause=pause, threads=1)
     request = TakeRequest("job", **options)
-    return take(request, ThisMachine(engine.store, settings), Repository.open(engine.repository), Quiet())
+    return take(
+        request, LocalExecutor(engine.store, settings), Repository.open(engine.repository), NoProgress()
+    )
 
 
 def held_at_go(monkeypatch: pytest.MonkeyPatch) -> list[int | None]:
     """Gets what the shadows hold whenever the job is about to resume."""
-    held, go = [], NodeTake.go
-    monkeypatch.setattr(NodeTake, "go", lambda node: (held.append(node.held_bytes()), go(node)))
+    held, go = [], TreeTake.go
+    monkeypatch.setattr(TreeTake, "go", lambda node: (held.append(node.held_bytes()), go(node)))
     return held
 
 
@@ -103,7 +105,7 @@ def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
     engine: Engine, group: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = start_writer(engine, group, 130)
-    rewritten, read, go, sizes = threading.Event(), ProcessMemory.read_into, tree.go, []
+    rewritten, read, go, sizes = threading.Event(), ProcessMemory.read_into, tree.resume, []
 
     def the_last_quarter_waits(memory: ProcessMemory, address: int, buffer: memoryview) -> None:
         sizes.append(len(buffer))
@@ -120,7 +122,7 @@ def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
 
     with monkeypatch.context() as patch:
         patch.setattr(ProcessMemory, "read_into", the_last_quarter_waits)
-        patch.setattr(tree, "go", go_and_rewrite)
+        patch.setattr(tree, "resume", go_and_rewrite)
         report = take_job(engine)
     (finding,) = (one for one in report.findings if one.code == "oom-group")
     assert "the pause is longer" in finding.what
@@ -129,7 +131,7 @@ def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
     assert oom_kills(group) == 0
 
     limit_memory(group, limit + (int(finding.fix.split()[-2]) + 4) * MIB)
-    monkeypatch.setattr(NodeTake, "page_streams", None)
+    monkeypatch.setattr(TreeTake, "page_streams", None)
     assert "oom-group" not in {one.code for one in take_job(engine).findings}
     engine.stop("job")
     engine.restore(report.snapshot)
@@ -143,9 +145,9 @@ def test_max_pause_is_honoured(engine: Engine, group: Path, monkeypatch: pytest.
         take_job(engine, 1)
     assert "raise that limit by at least" in refused.value.evidence[0]
 
-    resumed, shadows, go, stop = threading.Event(), [], tree.go, NodeTake.page_streams
+    resumed, shadows, go, stop = threading.Event(), [], tree.resume, TreeTake.page_streams
 
-    def time_is_up(node: NodeTake) -> object:
+    def time_is_up(node: TreeTake) -> object:
         monkeypatch.setattr(ProcessMemory, "read_into", lambda *_: resumed.wait())
         monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 3600)
         return stop(node)
@@ -155,8 +157,8 @@ def test_max_pause_is_honoured(engine: Engine, group: Path, monkeypatch: pytest.
         go(*arguments)
         resumed.set()
 
-    monkeypatch.setattr(NodeTake, "page_streams", time_is_up)
-    monkeypatch.setattr(tree, "go", note_shadows)
+    monkeypatch.setattr(TreeTake, "page_streams", time_is_up)
+    monkeypatch.setattr(tree, "resume", note_shadows)
     with pytest.raises(ShadowsDoNotFitError) as aborted:
         take_job(engine)
     assert "raise that limit by at least" in str(aborted.value)

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot import launch, work_folder
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COMMAND, Done, Engine, alive, eventually
 
 pytestmark = pytest.mark.root
@@ -114,10 +114,10 @@ def test_a_user_namespace_is_refused_even_with_force(engine: Engine) -> None:
 
 
 @contextmanager
-def opened_take(root: int) -> Iterator[tuple[NodeTake, Path]]:
+def opened_take(root: int) -> Iterator[tuple[TreeTake, Path]]:
     name = f"test-of-users-{root}"
-    limits = take_limits(JobSize(1, 1 << 20), timedelta(seconds=60), stop=False)
-    take = NodeTake(tree.find(root), criu=find_criu(), name=name, limits=limits)
+    limits = take_limits(DeadlineInputs(1, 1 << 20), timedelta(seconds=60), stop=False)
+    take = TreeTake(tree.find(root), criu=find_criu(), name=name, limits=limits)
     try:
         take.open()
         yield take, work_folder.work_folder_of(name)

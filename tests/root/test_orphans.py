@@ -102,13 +102,15 @@ def test_an_orphan_that_appears_after_preflight_is_stopped_and_the_guard_resumes
     engine.job("job", ["sh", "-c", "while [ ! -e now ]; do sleep 0.05; done; (sleep 999 &); exec sleep 998"])
     root = engine.root("job")
     early = tree.find(root)
-    work, watcher = guard.claim(early, secrets.token_hex(4), LIMITS.give_up, Path(os.devnull))
+    work, watcher = guard.claim_tree(early, secrets.token_hex(4), LIMITS.give_up, Path(os.devnull))
     try:
         (engine.folder / "now").touch()
         eventually("it has started it", lambda: procfs.read_stat(root).comm == "sleep")
-        (orphan,) = tree.stop(early, LIMITS.open, watcher.stopped_before, watcher.orphan).orphans
+        (orphan,) = tree.stop(
+            early, LIMITS.open, watcher.record_stopped_before, watcher.record_orphan
+        ).orphans
         assert procfs.read_stat(orphan.pid).state == "T"
-        guard.put_right(work.path)
+        guard.repair_job(work.path)
         assert procfs.read_stat(orphan.pid).state != "T"
     finally:
         work.remove()

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
@@ -66,9 +66,9 @@ def start(engine: Engine, folder: Path, code: str) -> None:
 def refusal(engine: Engine, files: FilePolicy = FilePolicy.KEEP, to: Path | None = None) -> str:
     repository = Repository.open(engine.repository)
     request = RestoreRequest(repository.find("latest:job"), files, to)
-    site = ThisMachine(engine.store, load_settings(engine.environment, {}))
+    site = LocalExecutor(engine.store, load_settings(engine.environment, {}))
     with pytest.raises(CwError) as caught:
-        restore(request, site, repository, Quiet())
+        restore(request, site, repository, NoProgress())
     assert caught.value.exit_code == 3 and not engine.running(), caught.value
     return "\n".join(caught.value.evidence)
 

@@ -13,8 +13,8 @@ import pytest
 
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment, start_job
 from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
@@ -62,9 +62,9 @@ def test_a_restored_job_that_cannot_be_recorded_is_ended(engine: Engine) -> None
     with pytest.raises(OSError, match="No space"):
         restore(
             RestoreRequest(repository.find("latest:counter")),
-            ThisMachine(store, settings),
+            LocalExecutor(store, settings),
             repository,
-            Quiet(),
+            NoProgress(),
         )
     eventually("it has ended", store.ended, 10)
     engine.assert_clean()
@@ -104,8 +104,8 @@ def test_a_commit_can_be_interrupted(engine: Engine, monkeypatch: pytest.MonkeyP
     """A store may hang there, while the job of a `take --stop` is frozen."""
     engine.counter()
     monkeypatch.setattr(Repository, "commit", lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM))
-    site = ThisMachine(engine.store, Settings(engine.state, str(engine.repository)))
+    site = LocalExecutor(engine.store, Settings(engine.state, str(engine.repository)))
     with pytest.raises(TakeAbortedError, match="SIGTERM"):
-        take(TakeRequest("counter", stop=True), site, Repository.open(engine.repository), Quiet())
+        take(TakeRequest("counter", stop=True), site, Repository.open(engine.repository), NoProgress())
     engine.wait_lines("counter", 3)
     engine.assert_clean()

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
@@ -125,7 +125,10 @@ def test_a_link_made_at_the_last_moment(engine: Engine, home: Path, monkeypatch:
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:
         restore(
-            request, ThisMachine(engine.store, load_settings(engine.environment, {})), repository, Quiet()
+            request,
+            LocalExecutor(engine.store, load_settings(engine.environment, {})),
+            repository,
+            NoProgress(),
         )
     assert f"it led to {home.parent}/vault/log" in caught.value.evidence[0]
     assert engine.log("job") == before, "the job never ran"
@@ -177,7 +180,10 @@ def test_other_uids_need_trust(
     request = RestoreRequest(repository.find("latest:job"))
     with pytest.raises(CwError) as caught:
         restore(
-            request, ThisMachine(engine.store, load_settings(engine.environment, {})), repository, Quiet()
+            request,
+            LocalExecutor(engine.store, load_settings(engine.environment, {})),
+            repository,
+            NoProgress(),
         )
     assert caught.value.evidence[0] == "a process runs as uid 1"
     assert engine.restore("latest:job", "--trust")["uids"] == [1, NOBODY]

@@ -27,7 +27,7 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 FILL_AT = """
 import os, sys
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake as NodeTake
 def full():
     fd = os.open('/dev/shm/rubbish', os.O_WRONLY | os.O_CREAT)
     try:

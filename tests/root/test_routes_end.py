@@ -12,7 +12,8 @@ pytestmark = pytest.mark.root
 RACE = """
 import subprocess, time
 from cw_snapshot.snapshot.kernel.net import nft
-from cw_snapshot.snapshot.network.translation import route_records; from cw_snapshot.snapshot.network import routes
+from cw_snapshot.snapshot.network.translation import route_records
+from cw_snapshot.snapshot.network import routes
 
 with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as init:
     told = dict.fromkeys(("own", "aliases", "connections", "retired"), [])

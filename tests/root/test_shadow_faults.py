@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.memory.shadows.journal import Fault, Step
+from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault, ShadowStep
 from tests.engine import Engine
 from tests.root.test_regions import assert_whole
 from tests.take_here import take_here
@@ -15,13 +15,15 @@ from tests.take_here import take_here
 pytestmark = pytest.mark.root
 
 
-@pytest.mark.parametrize("step", [Step.PREPARE, Step.MIDDLE, Step.SHADOW, Step.DETACH])
+@pytest.mark.parametrize(
+    "step", [ShadowStep.PREPARE, ShadowStep.MIDDLE, ShadowStep.SHADOW, ShadowStep.DETACH]
+)
 def test_a_failing_step_falls_back_to_reading_the_stopped_job(
-    engine: Engine, built: dict[str, Path], step: Step
+    engine: Engine, built: dict[str, Path], step: ShadowStep
 ) -> None:
     engine.job("regions", [built["regions"], engine.folder / "mapped.bin"])
     engine.wait_lines("regions", 3)
-    report = take_here(engine, "regions", fault=Fault(step, errno.ENOMEM))
+    report = take_here(engine, "regions", fault=InjectedShadowFault(step, errno.ENOMEM))
     assert len(report.local.without_shadow) == 1
     assert step.name.lower() in report.local.without_shadow[0]
     assert_whole(engine.wait_lines("regions", 10))

@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.migration.paused_tree import Parked
+from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.criu_variants import Variant, criu_of
 from tests.daemons import ask, collector, command
@@ -98,10 +98,10 @@ def restore_after(change: Callable[[], None], engine: Engine) -> None:
         change()
         request(*arguments)
 
-    repository, site = Repository.open(engine.repository), ThisMachine(engine.store, Settings(engine.state))
+    repository, site = Repository.open(engine.repository), LocalExecutor(engine.store, Settings(engine.state))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CriuSession, "request", change_first)
-        restore(RestoreRequest(repository.find("latest:job")), site, repository, Quiet())
+        restore(RestoreRequest(repository.find("latest:job")), site, repository, NoProgress())
 
 
 @pytest.mark.every_criu("criu4.2")
@@ -155,7 +155,7 @@ def test_a_move_binds_as_the_owner(top: Path, criu_variant: Variant) -> None:
         move.ahead()
         move.skeleton()
         old, new = move.park()
-        assert Parked.from_json(json.loads(json.dumps(new.to_json()))) == new
+        assert PausedTree.from_json(json.loads(json.dumps(new.to_json()))) == new
         assert sockets.with_name("whole.cw-arriving").stat().st_uid == ALICE.pw_uid
         assert sockets.stat().st_ino == before
         move.settle(new, old)

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COUNTER, Engine, alive, eventually, shadows_of, states
 from tests.take_here import after, take_here
 
@@ -28,10 +28,10 @@ pytestmark = pytest.mark.root
 
 
 @contextmanager
-def paused_and_gone(root: int, name: str) -> Iterator[NodeTake]:
+def paused_and_gone(root: int, name: str) -> Iterator[TreeTake]:
     """A take of which nothing is stored: the pause, and shadows until the end."""
-    limits = take_limits(JobSize(1, 1 << 20), timedelta(seconds=10), stop=False)
-    node = NodeTake(tree.find(root), criu=find_criu(), name=f"test-{os.getpid()}-{name}", limits=limits)
+    limits = take_limits(DeadlineInputs(1, 1 << 20), timedelta(seconds=10), stop=False)
+    node = TreeTake(tree.find(root), criu=find_criu(), name=f"test-{os.getpid()}-{name}", limits=limits)
     try:
         for phase in (node.open, node.stop, node.skeleton, node.shadow, node.go, node.streams):
             phase()
@@ -203,16 +203,16 @@ def continued_after(phase: str, monkeypatch: pytest.MonkeyPatch) -> list[dict[in
     """Somebody sends SIGCONT to the whole job when a phase of the pause has ended; returns the states that
     were seen in a short while after."""
     seen = []
-    original: Callable[[NodeTake], None] = getattr(NodeTake, phase)
+    original: Callable[[TreeTake], None] = getattr(TreeTake, phase)
 
-    def then_continue(node: NodeTake) -> None:
+    def then_continue(node: TreeTake) -> None:
         original(node)
         for member in node.tree.members:
             os.kill(member.pid, signal.SIGCONT)
         time.sleep(0.05)
         seen.append(states(node.tree.root.pid))
 
-    monkeypatch.setattr(NodeTake, phase, then_continue)
+    monkeypatch.setattr(TreeTake, phase, then_continue)
     return seen
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.migration.target import check
+from cw_snapshot.snapshot.migration.requirements import check_target
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.tuning import tcp_options
 from cw_snapshot.snapshot.tuning.records import TcpOptions
@@ -100,10 +100,12 @@ def test_a_move_keeps_all_and_its_plan_warns(built: dict[str, Path], criu_varian
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         job = Job(Path(folder), [str(built["tuned"])], criu_of(criu_variant), cleanup)
         before, move = told(lambda: job.log.read_text().splitlines()), Move(job)
-        outline = move.departure.outline()
-        assert check(outline, AddressMap({}), job.criu) == []
+        outline = move.departure.requirements()
+        assert check_target(outline, AddressMap({}), job.criu) == []
         with allocation(CPUS[:1]):
-            assert [finding.code for finding in check(outline, AddressMap({}), job.criu)] == ["cpu-affinity"]
+            assert [finding.code for finding in check_target(outline, AddressMap({}), job.criu)] == [
+                "cpu-affinity"
+            ]
         move.ahead()
         move.skeleton()
         old, new = move.park()
@@ -141,7 +143,7 @@ def test_tcp_options_come_back(engine: Engine) -> None:
 
 def test_a_snapshot_can_not_make_root_load_an_algorithm() -> None:
     with socket.socket() as ours, pytest.raises(PermissionError, match="tcp_allowed_congestion_control"):
-        tcp_options.put(os.getpid(), TcpOptions(ours.fileno(), congestion="no-such"))
+        tcp_options.apply(os.getpid(), TcpOptions(ours.fileno(), congestion="no-such"))
 
 
 @pytest.mark.slow

@@ -13,12 +13,13 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore, RestoreRefusedError
+from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import COMMAND, Engine, eventually
 from tests.patching import mapped, patch_script
@@ -181,14 +182,14 @@ def test_a_restore_that_fails_leaves_no_copy(
     engine.stop("job")
     install(library, 2)
 
-    def fail(_: NodeRestore) -> None:
+    def fail(_: TreeRestore) -> None:
         raise RestoreRefusedError(evidence=[path.name for path in engine.state.rglob("*.so")])
 
-    monkeypatch.setattr(NodeRestore, "skeleton", fail)
+    monkeypatch.setattr(TreeRestore, "skeleton", fail)
     repository = Repository.open(engine.repository)
-    machine = ThisMachine(engine.store, load_settings(engine.environment, {}))
+    machine = LocalExecutor(engine.store, load_settings(engine.environment, {}))
     with pytest.raises(RestoreRefusedError) as caught:
-        restore(RestoreRequest(repository.find("latest:job")), machine, repository, Quiet())
+        restore(RestoreRequest(repository.find("latest:job")), machine, repository, NoProgress())
     assert caught.value.evidence == ["lib.so"]
     assert not list(engine.state.rglob("old-libraries"))
 

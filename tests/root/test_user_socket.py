@@ -15,8 +15,8 @@ import pytest
 
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import local_socket
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.settings import Settings
@@ -183,11 +183,13 @@ def test_criu_follows_no_link_that_appears_after_the_checks(
         request(*arguments)
 
     monkeypatch.setattr(CriuSession, "request", swap_first)
-    monkeypatch.setitem(caller_context.caller, "uid", NOBODY)
-    monkeypatch.setitem(caller_context.caller, "via", caller_context.SOCKET)
-    repository, site = Repository.open(engine.repository), ThisMachine(engine.store, Settings(engine.state))
+    monkeypatch.setitem(caller_context.identity, "uid", NOBODY)
+    monkeypatch.setitem(caller_context.identity, "via", caller_context.SOCKET)
+    repository, site = Repository.open(engine.repository), LocalExecutor(engine.store, Settings(engine.state))
     with pytest.raises(CwError, match="Too many levels of symbolic links"):
-        restore(RestoreRequest(repository.find("latest:job"), FilePolicy.REFUSE), site, repository, Quiet())
+        restore(
+            RestoreRequest(repository.find("latest:job"), FilePolicy.REFUSE), site, repository, NoProgress()
+        )
     home.unlink()
     assert (lasting / "socket").read_text() == "root's"
 

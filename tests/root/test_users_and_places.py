@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.deadlines import JobSize, take_limits
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs, take_limits
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests.engine import COUNTER, Engine, consecutive, eventually
 from tests.taken_connection import CONNECT, taken_by_stranger
 
@@ -243,8 +243,8 @@ def test_follow_the_log(engine: Engine) -> None:
 def test_a_take_beside_a_living_shadow(engine: Engine) -> None:
     """The next take does not see the shadow of the one before, nor is it a child of the job."""
     engine.counter()
-    limits = take_limits(JobSize(1, 1 << 20), timedelta(seconds=5), stop=False)
-    first = NodeTake(
+    limits = take_limits(DeadlineInputs(1, 1 << 20), timedelta(seconds=5), stop=False)
+    first = TreeTake(
         tree.find(engine.root("counter")), criu=find_criu(), name=f"test-{os.getpid()}", limits=limits
     )
     first.open()

@@ -23,7 +23,7 @@ from botocore.exceptions import SSLError
 
 from cw_snapshot.storage.backends import s3_clients
 from cw_snapshot.storage.backends.s3 import S3Backend
-from cw_snapshot.storage.backends.s3_errors import BucketElsewhereError, explain
+from cw_snapshot.storage.backends.s3_errors import BucketElsewhereError, translate_error
 from cw_snapshot.storage.backends.s3_open import open_s3
 from cw_snapshot.storage.backends.s3_upload import ChecksumUnavailableError, checksum_arguments
 from cw_snapshot.storage.catalog.repository import Repository
@@ -241,4 +241,6 @@ def test_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_broken_tls_connection_is_tried_again() -> None:
     broken = SSLError(endpoint_url="store", error=ssl.SSLEOFError(8, "EOF occurred in violation of protocol"))
-    assert isinstance(explain(broken, store="store", bucket=BUCKET, asked="put a"), StoreUnreachableError)
+    assert isinstance(
+        translate_error(broken, store="store", bucket=BUCKET, asked="put a"), StoreUnreachableError
+    )

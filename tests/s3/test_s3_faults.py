@@ -128,7 +128,7 @@ def test_a_store_that_stays_away_ends_the_patience(proxy: Proxy, place: str) -> 
 
 def test_an_operation_that_ends_does_not_wait_for_the_store(store: S3Backend, proxy: Proxy) -> None:
     stopped = threading.Event()
-    view = store.abandoned_when(stopped.is_set)
+    view = store.with_cancellation(stopped.is_set)
     proxy.inject(*[Status(500, "InternalError")] * 1000)
     threading.Timer(0.5, stopped.set).start()
     begun = time.monotonic()

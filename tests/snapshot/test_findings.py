@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 
 
 def _terminal(pid: int) -> Finding:
@@ -11,7 +11,7 @@ def _terminal(pid: int) -> Finding:
 
 def test_what_64_ranks_have_in_common_is_said_once() -> None:
     device = Finding("device", Severity.REFUSAL, "a device is open", "pid 7 fd 3", "close it")
-    told = together([*map(_terminal, range(1, 33)), device, *map(_terminal, range(33, 65))])
+    told = merge_similar([*map(_terminal, range(1, 33)), device, *map(_terminal, range(33, 65))])
     assert [str(one) for one in told] == [
         "it is on a terminal [pid 1; pid 2; pid 3; and 61 more]; fix: use setsid",
         "a device is open [pid 7 fd 3]; fix: close it",
@@ -19,7 +19,7 @@ def test_what_64_ranks_have_in_common_is_said_once() -> None:
 
 
 def test_a_few_are_all_named_and_none_twice() -> None:
-    (told,) = together(map(_terminal, (1, 2, 2, 3, 4)))
+    (told,) = merge_similar(map(_terminal, (1, 2, 2, 3, 4)))
     assert told.evidence == "pid 1; pid 2; pid 3; pid 4"
     without = Finding("memory", Severity.WARNING, "memory is short")
-    assert together([without, without]) == [without]
+    assert merge_similar([without, without]) == [without]

@@ -23,26 +23,26 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
 from cw_snapshot.snapshot.gpu import environment as gpu_environment
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
-from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuStepFailedError, Needs
+from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature, GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import Gpu, GpuContext, NoInventoryError
+from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, NoInventoryError
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.kernel.procfs import Descriptor
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
-from cw_snapshot.snapshot.preflight.job.job_checks import ProcessFacts
 from cw_snapshot.snapshot.preflight.machine import machine_checks
-from cw_snapshot.snapshot.restore.gpu_restore import GpuDriverTooOldError, GpuNodeRestore
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.restore.gpu_restore import GpuDriverTooOldError, GpuTreeRestore
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from tests import fake_gpu
 
 MIB = 1 << 20
 
 
-def gpu(uuid: str, used: int = 0, name: str = "H100") -> Gpu:
-    return Gpu(uuid, name, 100 * MIB, used * MIB, (100 - used) * MIB)
+def gpu(uuid: str, used: int = 0, name: str = "H100") -> GpuDevice:
+    return GpuDevice(uuid, name, 100 * MIB, used * MIB, (100 - used) * MIB)
 
 
-def saved(*gpus: Gpu) -> list[dict[str, object]]:
+def saved(*gpus: GpuDevice) -> list[dict[str, object]]:
     return [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in gpus]
 
 
@@ -76,7 +76,7 @@ nvmlDeviceGetComputeRunningProcesses = lambda gpu: [
     )
     beside = f"import sys; sys.path.append({str(tmp_path)!r})\n"
     monkeypatch.setattr(gpu_inventory, "_NVML", beside + gpu_inventory._NVML)
-    assert gpu_inventory.read() == [Gpu("GPU-0", "L4", 100 * MIB, 30 * MIB, 70 * MIB, mig=True)]
+    assert gpu_inventory.read() == [GpuDevice("GPU-0", "L4", 100 * MIB, 30 * MIB, 70 * MIB, mig=True)]
     monkeypatch.setattr(gpu_inventory, "_NVML_PROCESSES", beside + gpu_inventory._NVML_PROCESSES)
     assert gpu_inventory.contexts() == [GpuContext("GPU-0", 7, 20 * MIB), GpuContext("GPU-0", 8, None)]
 
@@ -84,14 +84,14 @@ nvmlDeviceGetComputeRunningProcesses = lambda gpu: [
 def test_memory_that_is_wanted_back() -> None:
     wanted = gpu_inventory.released([gpu("a", 60), gpu("b", 5)], [gpu("a", 10), gpu("b", 9)])
     assert wanted == {"a": 50 * MIB, "b": 0}
-    assert gpu_inventory.lacking(wanted, [gpu("a", 50), gpu("b", 100)]) == []
-    assert "50 MiB are needed, 40 MiB" in gpu_inventory.lacking(wanted, [gpu("a", 60), gpu("b")])[0]
+    assert gpu_inventory.shortfalls(wanted, [gpu("a", 50), gpu("b", 100)]) == []
+    assert "50 MiB are needed, 40 MiB" in gpu_inventory.shortfalls(wanted, [gpu("a", 60), gpu("b")])[0]
 
 
 def test_a_full_gpu_is_not_lost_to_rounding() -> None:
     """99.6 MiB of 100 were used, then 0.4: 99.6 are free again, and nvidia-smi says 100, 0 and 99."""
     wanted = gpu_inventory.released([gpu("a", 100)], [gpu("a", 0)])
-    assert gpu_inventory.lacking(wanted, [gpu("a", 1)]) == []
+    assert gpu_inventory.shortfalls(wanted, [gpu("a", 1)]) == []
 
 
 @pytest.fixture
@@ -100,13 +100,13 @@ def driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", str(fake_gpu.build(tmp_path)["driver"]))
 
 
-def planned(monkeypatch: pytest.MonkeyPatch, *now: Gpu) -> list[Finding]:
+def planned(monkeypatch: pytest.MonkeyPatch, *now: GpuDevice) -> list[Finding]:
     """What a restore finds where these GPUs are; the job had a and b."""
-    monkeypatch.setattr(NodeRestore, "plan", lambda *_: ([], []))
+    monkeypatch.setattr(TreeRestore, "plan", lambda *_: ([], []))
     monkeypatch.setattr(gpu_inventory, "read", lambda: now)
     used = {"gpus": saved(gpu("a"), gpu("b")), "bytes": {"a": 80 * MIB, "b": 5 * MIB}}
     metadata = {"files": [], "places": [], "processes": [{}], "gpu": used}
-    return GpuNodeRestore(metadata, criu=find_criu()).plan(FilePolicy.REFUSE)[0]
+    return GpuTreeRestore(metadata, criu=find_criu()).plan(FilePolicy.REFUSE)[0]
 
 
 @pytest.mark.usefixtures("driver")
@@ -131,12 +131,14 @@ def test_a_driver_that_can_not_restore_is_refused_by_the_plan(monkeypatch: pytes
 @pytest.mark.usefixtures("driver")
 @pytest.mark.parametrize(
     ("version", "lacks"),
-    [(12040, [*Needs]), (12080, [Needs.OTHER_GPUS]), (13000, []), (13010, [])],
+    [(12040, [*DriverFeature]), (12080, [DriverFeature.OTHER_GPUS]), (13000, []), (13010, [])],
     ids=["driver550", "driver570", "driver580", "driver590"],
 )
-def test_what_a_driver_can_do(monkeypatch: pytest.MonkeyPatch, version: int, lacks: list[Needs]) -> None:
+def test_what_a_driver_can_do(
+    monkeypatch: pytest.MonkeyPatch, version: int, lacks: list[DriverFeature]
+) -> None:
     monkeypatch.setenv("FAKE_CUDA_VERSION", str(version))
-    assert [needs for needs in Needs if CudaBackend.lacking(needs)[0]] == lacks
+    assert [needs for needs in DriverFeature if CudaBackend.missing_support(needs)[0]] == lacks
 
 
 def test_doctor_looks_at_the_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,16 +153,16 @@ def test_doctor_looks_at_the_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "12.4" in next(iter(machine_checks.check_gpus())).evidence
 
 
-def facts(*devices: str, maps: tuple[str, ...] = ()) -> ProcessFacts:
+def facts(*devices: str, maps: tuple[str, ...] = ()) -> ProcessInfo:
     """Of this very process, with such files open and mapped."""
     member = tree.find(os.getpid()).root
     mappings = [replace(procfs.mappings(member.pid)[0], name=name) for name in maps]
-    opened = [Descriptor(9, device) for device in devices]
-    return ProcessFacts(member, "python", {}, opened, mappings, own_ipc=False)
+    opened = [OpenDescriptor(9, device) for device in devices]
+    return ProcessInfo(member, "python", {}, opened, mappings, own_ipc=False)
 
 
 def test_what_the_driver_can_not_do() -> None:
-    def codes(one: ProcessFacts, *gpus: Gpu) -> set[str]:
+    def codes(one: ProcessInfo, *gpus: GpuDevice) -> set[str]:
         return {f.code for f in gpu_findings.findings([one], gpus)}
 
     assert CudaBackend.find([facts("/dev/null"), facts("/dev/nvidiactl")]) == [os.getpid()]
@@ -172,7 +174,7 @@ def test_what_the_driver_can_not_do() -> None:
 
 
 def test_each_context_maps_the_uvm_device_once() -> None:
-    def refused(files: int, maps: int, *gpus: Gpu) -> bool:
+    def refused(files: int, maps: int, *gpus: GpuDevice) -> bool:
         one = facts(*(f"/dev/nvidia{n}" for n in [0, *range(files)]), maps=("/dev/nvidia-uvm",) * maps)
         return "managed-memory" in {f.code for f in gpu_findings.findings([one], gpus)}
 
@@ -188,18 +190,20 @@ def test_a_job_is_charged_for_its_own_memory() -> None:
     running = gpu_inventory.parse_contexts(
         "alone, 1, 30\nboth, 1, 5\nboth, 2, 6\nboth, 9, 75\ntheirs, 9, [N/A]\n"
     )
-    own = gpu_inventory.charged(gpus, running, [1, 2])
+    own = gpu_inventory.attribute_to_job(gpus, running, [1, 2])
     assert [one.used // MIB for one in own] == [32, 11, 0, 0]
     after = [gpu("alone", 1), gpu("both", 0), gpu("theirs", 0), gpu("idle", 1)]  # the neighbour has left too
     assert gpu_inventory.released(own, after) == {"alone": 31 * MIB, "both": 11 * MIB, "theirs": 0, "idle": 0}
-    assert gpu_inventory.charged(gpus, running, [3]) == gpus, "the driver has other pids"
-    assert gpu_inventory.charged(gpus, running, [9]) == gpus, "it does not tell a size"
-    assert gpu_inventory.charged(gpus[1:], running, [1]) == gpus[1:], "it names a GPU that we don't know"
+    assert gpu_inventory.attribute_to_job(gpus, running, [3]) == gpus, "the driver has other pids"
+    assert gpu_inventory.attribute_to_job(gpus, running, [9]) == gpus, "it does not tell a size"
+    assert gpu_inventory.attribute_to_job(gpus[1:], running, [1]) == gpus[1:], (
+        "it names a GPU that we don't know"
+    )
 
 
 def test_mig_and_mps_on_gpus_that_the_job_does_not_use(monkeypatch: pytest.MonkeyPatch) -> None:
     def codes(*running: GpuContext) -> set[str]:
-        own = gpu_inventory.charged(gpus, running, [os.getpid()])
+        own = gpu_inventory.attribute_to_job(gpus, running, [os.getpid()])
         return {f.code for f in gpu_findings.findings([facts("/dev/nvidiactl")], own)} & {
             "gpu-mig",
             "gpu-mps",
@@ -232,7 +236,7 @@ def test_who_has_inherited_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", str(fake_gpu.build(tmp_path)["driver"]))
     strangers = gpu_cuda.without_cuda([os.getpid()])
     assert strangers == [os.getpid()]
-    (finding,) = gpu_findings.bystanders([facts("/dev/nvidia0")], strangers)
+    (finding,) = gpu_findings.check_non_cuda_processes([facts("/dev/nvidia0")], strangers)
     assert (finding.code, finding.severity) == ("gpu-inherited", Severity.REFUSAL)
     monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", "libno-such-thing.so.1")
     assert gpu_cuda.without_cuda([os.getpid()]) == [], "no driver, no answer"
@@ -240,7 +244,7 @@ def test_who_has_inherited_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def test_a_watchdog_that_does_not_wait_for_the_pause() -> None:
     def told(gb: int = 250, **environment: str) -> list[str]:
-        return [f.evidence for f in gpu_findings._about_watchdog(environment, "rank 0", gb * 10**9)]
+        return [f.evidence for f in gpu_findings._check_watchdog(environment, "rank 0", gb * 10**9)]
 
     assert "is 480" in told()[0]
     assert told(TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC="900") == []
@@ -289,7 +293,7 @@ def test_each_node_of_a_job_is_a_host_of_its_own() -> None:
 
 
 def test_gpus_of_others_are_refused_by_name(tmp_path: Path) -> None:
-    finding = table.classify(table.Seen("/dev/kfd")).refusal
+    finding = table.classify(table.DescriptorInfo("/dev/kfd")).refusal
     assert finding is not None
     assert (finding.code, finding.severity) == ("gpu-amd", Severity.REFUSAL)
     with pytest.raises(GpuStepFailedError) as refused:

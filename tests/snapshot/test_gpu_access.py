@@ -17,10 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.gpu import access
-from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups
 
-GPUS = [Gpu(f"GPU-{letter}", "H100", 1, 0, 1) for letter in "abc"]
+GPUS = [GpuDevice(f"GPU-{letter}", "H100", 1, 0, 1) for letter in "abc"]
 MINORS = [2, 0, 1]
 
 

@@ -9,17 +9,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.gpu.inventory import Gpu
-from cw_snapshot.snapshot.gpu.pairing import SavedGpu, pairs
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.pairing import SavedGpu, pair_gpus
 from cw_snapshot.snapshot.restore.gpu_restore import GpusDifferError, _replacements
 
 GIB = 1 << 30
 
 
-def here(uuids: str, **free: int) -> list[Gpu]:
+def here(uuids: str, **free: int) -> list[GpuDevice]:
     """A letter for each GPU; capitals are another model."""
     room = {uuid: free.get(uuid, 80) * GIB for uuid in uuids}
-    return [Gpu(u, "L4" if u.isupper() else "H100", 80 * GIB, 80 * GIB - n, n) for u, n in room.items()]
+    return [GpuDevice(u, "L4" if u.isupper() else "H100", 80 * GIB, 80 * GIB - n, n) for u, n in room.items()]
 
 
 def taken(node: str, own: str | None = None, **needed: int) -> dict[str, Any]:
@@ -29,7 +29,7 @@ def taken(node: str, own: str | None = None, **needed: int) -> dict[str, Any]:
     return {"gpu": {"gpus": gpus, "bytes": sizes}} | ({"job_gpus": list(own)} if own else {})
 
 
-def told(metadata: dict[str, Any], now: list[Gpu]) -> str:
+def told(metadata: dict[str, Any], now: list[GpuDevice]) -> str:
     return " ".join(old + new for old, new in _replacements(metadata, now).items())
 
 
@@ -51,7 +51,7 @@ def told(metadata: dict[str, Any], now: list[Gpu]) -> str:
         (taken("abcd", a=5, c=20), here("c"), ""),
     ],
 )
-def test_pairs(metadata: dict[str, Any], now: list[Gpu], expected: str) -> None:
+def test_pairs(metadata: dict[str, Any], now: list[GpuDevice], expected: str) -> None:
     assert told(metadata, now) == expected
 
 
@@ -68,7 +68,7 @@ def test_pairs(metadata: dict[str, Any], now: list[Gpu], expected: str) -> None:
         (taken("ab"), [], "may open: none"),
     ],
 )
-def test_what_is_refused(metadata: dict[str, Any], now: list[Gpu], evidence: str) -> None:
+def test_what_is_refused(metadata: dict[str, Any], now: list[GpuDevice], evidence: str) -> None:
     with pytest.raises(GpusDifferError) as refused:
         _replacements(metadata, now)
     assert evidence in "\n".join(refused.value.evidence)
@@ -88,7 +88,7 @@ def test_pairs_against_trying_all(needed: dict[str, int], free: dict[str, int]) 
         for chosen in (dict(zip(needed, order, strict=True)) for order in permutations(free, len(needed)))
         if all(a.isupper() == b.isupper() and (a == b or a not in free) for a, b in chosen.items())
     ]
-    found = pairs(before, here("".join(free), **free))
+    found = pair_gpus(before, here("".join(free), **free))
     if not possible:
         assert found is None
         return

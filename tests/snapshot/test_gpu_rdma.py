@@ -34,8 +34,8 @@ def root(tmp_path: Path) -> Path:
 def test_only_open_devices_are_needed_and_only_those_with_a_file_are_offered(root: Path) -> None:
     paths = ["/dev/infiniband/uverbs3", "/dev/infiniband/rdma_cm", "/data/uverbs4", "/dev/infiniband/uverbs3"]
     assert rdma.in_use(paths, root) == ["mlx5_12"]
-    assert rdma.offered(root) == ["mlx5_12", "mlx5_13"]
-    assert rdma.offered(root / "sys") == []
+    assert rdma.available(root) == ["mlx5_12", "mlx5_13"]
+    assert rdma.available(root / "sys") == []
 
 
 @pytest.mark.parametrize("content", [None, b"", b"a b\n", b"\x1b[2J\n", b"\xff\n", b"x" * 5000])
@@ -46,4 +46,4 @@ def test_what_is_no_name_is_unknown(root: Path, content: bytes | None) -> None:
     else:
         file.write_bytes(content)
     assert rdma.in_use(["/dev/infiniband/uverbs3"], root) == []
-    assert rdma.offered(root) is None
+    assert rdma.available(root) is None

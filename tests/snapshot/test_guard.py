@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.guard import claim
+from cw_snapshot.snapshot.guard import claim_tree
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.work_folder import folders_in_use
 
@@ -41,7 +41,7 @@ def test_a_root_that_has_ended_leaves_nothing(tmp_path: Path) -> None:
     process.wait()
     name = f"test.{process.pid}"
     with pytest.raises(procfs.ProcessGoneError):
-        claim(found, name, timedelta(seconds=1), tmp_path / "guard.log")
+        claim_tree(found, name, timedelta(seconds=1), tmp_path / "guard.log")
     assert not [folder for folder in folders_in_use() if name in str(folder)]
 
 

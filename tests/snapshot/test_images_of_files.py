@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 _HEADER = struct.pack("<II", 0x54564319, 0)
 
@@ -55,7 +55,7 @@ def test_what_is_evidence(tmp_path: Path) -> None:
         8: (b"/caf\xe9", REG),
     }
     write(tmp_path, names, [(4, 1, 1), (7, 2, 1)])
-    assert [r.path for r in file_records.records(tmp_path)] == ["/data", "/caf\udce9"]
+    assert [r.path for r in file_records.records_in_images(tmp_path)] == ["/data", "/caf\udce9"]
     assert file_records.directories(tmp_path) == ["/home"]
 
 
@@ -68,21 +68,21 @@ def test_ghosts_are_called_as_criu_does(tmp_path: Path) -> None:
         4: (os.fsencode(tmp_path / "there/kept"), REG),
     }
     write(tmp_path, names, [(1, 26, 1), (2, 2, 1), (3, 3, 0)])
-    found = ghosts.names(tmp_path)
+    found = ghosts.temporary_names(tmp_path)
     assert found == [tmp_path / "there/x.cr.1a.ghost", tmp_path / "y.cr.2.ghost"]
     for path in [*found, tmp_path / "there/x.cr.1b.ghost"]:
         path.touch()
     ghosts.remove(found)
     assert [p.name for p in (tmp_path / "there").iterdir()] == ["x.cr.1b.ghost"]
     (tmp_path / "remap-fpath.img").unlink()
-    assert ghosts.names(tmp_path) == []
+    assert ghosts.temporary_names(tmp_path) == []
 
 
 def test_a_failed_restore_removes_its_ghosts(tmp_path: Path) -> None:
     """criu does so itself, unless it was killed."""
     ghost = tmp_path / "x.cr.1.ghost"
     ghost.touch()
-    node = NodeRestore(
+    node = TreeRestore(
         {"files": [], "places": [], "processes": [{}]}, criu=Criu(Path("criu"), (4, 1), Path())
     )
     node._files._ghosts = [ghost]

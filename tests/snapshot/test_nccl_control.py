@@ -9,8 +9,12 @@ from contextlib import suppress
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.protocol.quiesce import behind, incomplete, raise_targets
-from cw_snapshot.snapshot.network.nccl.control import checked
+from cw_snapshot.coordinator.protocol.quiesce import (
+    incomplete_communicators,
+    raise_targets,
+    unreached_targets,
+)
+from cw_snapshot.snapshot.network.nccl.control import validate_status
 from cw_snapshot.snapshot.network.nccl.plugin_control import _find
 
 ID = "ab" * 8
@@ -24,7 +28,7 @@ JSON = st.recursive(
 
 
 def test_a_true_status_passes():
-    assert checked(GOOD)["counts"] == GOOD["counts"]
+    assert validate_status(GOOD)["counts"] == GOOD["counts"]
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)
@@ -32,10 +36,14 @@ def test_a_true_status_passes():
 def test_any_other_is_rejected_or_harmless(field, value):
     status = None
     with suppress(ValueError):
-        status = checked(GOOD | ({field: value} if field in GOOD else {"comms": [COMM | {field: value}]}))
+        status = validate_status(
+            GOOD | ({field: value} if field in GOOD else {"comms": [COMM | {field: value}]})
+        )
     if status:
-        assert behind(raise_targets({}, [status]), [status]) == [{}]
-        assert set("".join([*status["counts"], *incomplete([status])])) <= set("0123456789abcdef:")
+        assert unreached_targets(raise_targets({}, [status]), [status]) == [{}]
+        assert set("".join([*status["counts"], *incomplete_communicators([status])])) <= set(
+            "0123456789abcdef:"
+        )
 
 
 def test_an_accepted_connection_is_not_taken_for_the_listener():

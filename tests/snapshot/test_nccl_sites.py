@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.network.nccl import bootstrap_paths
-from cw_snapshot.snapshot.network.nccl.control import Status
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 
 pytestmark = pytest.mark.root
 
@@ -24,7 +24,7 @@ PATIENCE = timedelta(seconds=30)
 
 
 @pytest.fixture
-def older() -> Iterator[Status]:
+def older() -> Iterator[NcclStatus]:
     """As an older library gives it."""
     command, pipe = (
         ["unshare", "-n", "sh", "-ec", NETWORK, "sh", sys.executable, "-ISc", RANK],
@@ -35,18 +35,18 @@ def older() -> Iterator[Status]:
         yield {"pid": process.pid, "comms": [{"id": "A"}]}
 
 
-def test_only_our_own_listeners_count_and_nothing_stays(older: Status) -> None:
+def test_only_our_own_listeners_count_and_nothing_stays(older: NcclStatus) -> None:
     table = Path(f"/proc/{older['pid']}/net/tcp")
     before = table.read_text().count("\n")
     with bootstrap_paths.listening([older]) as [site]:
         assert (site.address, site.to_json()["binds"]) == ("192.0.2.2", False)
         targets = {nic: [*door, site.token] for nic, door in site.listeners.items()}
         targets["another machine"] = [*site.listeners["eth0"], "0" * len(site.token)]
-        assert sorted(site.reached(targets, PATIENCE)) == ["", "eth0", "eth1"]
+        assert sorted(site.reachable_nics(targets, PATIENCE)) == ["", "eth0", "eth1"]
     assert table.read_text().count("\n") == before
 
 
-def test_an_address_that_is_gone_and_nics_that_the_job_may_not_use(older: Status) -> None:
+def test_an_address_that_is_gone_and_nics_that_the_job_may_not_use(older: NcclStatus) -> None:
     newer = older | {"address": "192.0.2.9", "settings": {"NCCL_SOCKET_IFNAME": "=eth1"}}
     with bootstrap_paths.listening([newer, newer | {"address": "fe80::1"}, older | {"comms": []}]) as [site]:
         assert list(site.listeners) == ["eth1"]

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.files.restore import missing_paths
-from cw_snapshot.snapshot.files.restore.rules import Act
+from cw_snapshot.snapshot.files.restore.rules import FileAction
 from cw_snapshot.snapshot.files.take import required_paths
-from cw_snapshot.snapshot.files.take.required_paths import Need, Place
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
 from tests.tree_facts import tree_facts
 
 FOLDER, FIFO, SOCKET = stat.S_IFDIR | 0o755, stat.S_IFIFO | 0o600, stat.S_IFSOCK | 0o600
@@ -30,44 +30,47 @@ def top() -> Iterator[Path]:
 @pytest.mark.parametrize(
     ("place", "mode", "act"),
     [
-        (Place("/tmp/a", Need.FOLDER), FOLDER, Act.USE),
-        (Place("/tmp/a", Need.FOLDER, made=True), None, Act.CREATE),
-        (Place("/tmp/a", Need.FOLDER), None, Act.REFUSE),
-        (Place("/srv/a", Need.FOLDER, made=True), None, Act.REFUSE),
-        (Place("/tmpdir/a", Need.FOLDER, made=True), None, Act.REFUSE),
-        (Place("/tmp/a", Need.FOLDER, made=True), FIFO, Act.REFUSE),
-        (Place("/run/a", Need.FIFO, made=True), None, Act.CREATE),
-        (Place("/run/a", Need.FIFO, made=True), FOLDER, Act.REFUSE),
-        (Place("/srv/a", Need.SOCKET), None, Act.USE),
-        (Place("/srv/a", Need.SOCKET), SOCKET, Act.USE),
-        (Place("/srv/a", Need.SOCKET), FOLDER, Act.REFUSE),
-        (Place("/dev/shm/a", Need.ABOVE, made=True), None, Act.CREATE),
+        (RequiredPath("/tmp/a", PathKind.FOLDER), FOLDER, FileAction.USE),
+        (RequiredPath("/tmp/a", PathKind.FOLDER, made=True), None, FileAction.CREATE),
+        (RequiredPath("/tmp/a", PathKind.FOLDER), None, FileAction.REFUSE),
+        (RequiredPath("/srv/a", PathKind.FOLDER, made=True), None, FileAction.REFUSE),
+        (RequiredPath("/tmpdir/a", PathKind.FOLDER, made=True), None, FileAction.REFUSE),
+        (RequiredPath("/tmp/a", PathKind.FOLDER, made=True), FIFO, FileAction.REFUSE),
+        (RequiredPath("/run/a", PathKind.FIFO, made=True), None, FileAction.CREATE),
+        (RequiredPath("/run/a", PathKind.FIFO, made=True), FOLDER, FileAction.REFUSE),
+        (RequiredPath("/srv/a", PathKind.SOCKET), None, FileAction.USE),
+        (RequiredPath("/srv/a", PathKind.SOCKET), SOCKET, FileAction.USE),
+        (RequiredPath("/srv/a", PathKind.SOCKET), FOLDER, FileAction.REFUSE),
+        (RequiredPath("/dev/shm/a", PathKind.ABOVE, made=True), None, FileAction.CREATE),
     ],
 )
-def test_what_is_done(place: Place, mode: int | None, act: Act) -> None:
+def test_what_is_done(place: RequiredPath, mode: int | None, act: FileAction) -> None:
     assert missing_paths.decide(place, mode)[0] is act
 
 
 def test_a_socket_on_which_somebody_else_listens_is_not_taken_away(top: Path) -> None:
-    places = [Place(str(top / "live"), Need.SOCKET), Place(str(top / "stale"), Need.SOCKET)]
+    places = [
+        RequiredPath(str(top / "live"), PathKind.SOCKET),
+        RequiredPath(str(top / "stale"), PathKind.SOCKET),
+    ]
     with socket.socket(socket.AF_UNIX) as live:
         live.bind(places[0].path)
         live.listen()
         with socket.socket(socket.AF_UNIX) as stale:
             stale.bind(places[1].path)
             stale.listen()
-        assert [d.act for d in missing_paths.decide_all(places)] == [Act.REFUSE, Act.USE]
+        assert [d.act for d in missing_paths.decide_all(places)] == [FileAction.REFUSE, FileAction.USE]
 
 
 def test_they_are_made_with_owner_and_mode(top: Path) -> None:
     places = [
-        Place(f"{top}/a/b/fifo", Need.FIFO, 0o640, os.getuid(), os.getgid(), made=True),
-        Place(f"{top}/a", Need.ABOVE, 0o711, os.getuid(), os.getgid(), made=True),
-        Place(f"{top}/a/b", Need.FOLDER, 0o2750, os.getuid(), os.getgid(), made=True, entries=2),
-        Place(str(top), Need.ABOVE),
+        RequiredPath(f"{top}/a/b/fifo", PathKind.FIFO, 0o640, os.getuid(), os.getgid(), made=True),
+        RequiredPath(f"{top}/a", PathKind.ABOVE, 0o711, os.getuid(), os.getgid(), made=True),
+        RequiredPath(f"{top}/a/b", PathKind.FOLDER, 0o2750, os.getuid(), os.getgid(), made=True, entries=2),
+        RequiredPath(str(top), PathKind.ABOVE),
     ]
     notes: list[str] = []
-    missing_paths.make(places, missing_paths.decide_all(places), notes)
+    missing_paths.create_missing(places, missing_paths.decide_all(places), notes)
     modes = {Path(p.path).name: Path(p.path).stat().st_mode for p in places[:3]}
     assert modes == {"a": stat.S_IFDIR | 0o711, "b": stat.S_IFDIR | 0o2750, "fifo": stat.S_IFIFO | 0o640}
     assert len(notes) == 3
@@ -78,20 +81,20 @@ def test_no_link_is_followed_that_somebody_has_put_in_the_way(top: Path) -> None
     elsewhere = top / "elsewhere"
     elsewhere.mkdir()
     top.chmod(0o777)
-    places = [Place(f"{top}/link/made", Need.FOLDER, made=True)]
+    places = [RequiredPath(f"{top}/link/made", PathKind.FOLDER, made=True)]
     decided = missing_paths.decide_all(places)
     (top / "link").symlink_to(elsewhere)
     assert "symbolic link" in missing_paths.decide_all(places)[0].why
     with pytest.raises(OSError, match="symbolic link"):
-        missing_paths.make(places, decided, [])
+        missing_paths.create_missing(places, decided, [])
     assert list(elsewhere.iterdir()) == []
 
 
 def test_an_older_snapshot_has_places_too() -> None:
     listener = {"kind": "unix", "state": "", "local": "/tmp/pymp-x/listener", "remote": ""}
     abstract = {"kind": "unix", "state": "", "local": "@/tmp/hidden/x", "remote": ""}
-    found = required_paths.of_metadata(tree_facts(directories=["/srv"], sockets=[listener, abstract]))
+    found = required_paths.from_metadata(tree_facts(directories=["/srv"], sockets=[listener, abstract]))
     assert {p.path: (p.need, p.made) for p in found} == {
-        "/srv": (Need.FOLDER, False),
-        "/tmp/pymp-x": (Need.ABOVE, True),
+        "/srv": (PathKind.FOLDER, False),
+        "/tmp/pymp-x": (PathKind.ABOVE, True),
     }

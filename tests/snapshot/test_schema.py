@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.metadata import describe
-from cw_snapshot.snapshot.metadata.schema import Fault, fault_in
+from cw_snapshot.snapshot.metadata.schema import MetadataProblem, find_problem
 from tests.tree_facts import tree_facts
 
 GPU = {
@@ -26,28 +26,28 @@ GPU = {
 
 
 def test_what_a_take_writes() -> None:
-    process = describe.process(tree.find(os.getpid()).root)
+    process = describe.process_metadata(tree.find(os.getpid()).root)
     more = {"parent": 0, "zombie": False, "family_bytes": 0}
-    assert fault_in(tree_facts(processes=[process | more])) is None
-    assert fault_in(tree_facts(gpu=GPU)) is None
+    assert find_problem(tree_facts(processes=[process | more])) is None
+    assert find_problem(tree_facts(gpu=GPU)) is None
     odd = FileRecord(1, "/data", 0, (1 << 64) - 1, 10, 0o100644)
-    assert fault_in(tree_facts(files=[asdict(odd)])) is None
+    assert find_problem(tree_facts(files=[asdict(odd)])) is None
 
 
 def test_a_container_s_tree_stays_readable() -> None:
     """The golden file is from a take of a podman container."""
     stored = json.loads((Path(__file__).parent / "golden/container.json").read_text())
-    assert fault_in(tree_facts() | stored) is None
-    assert fault_in(tree_facts() | {"container": stored["container"]})
+    assert find_problem(tree_facts() | stored) is None
+    assert find_problem(tree_facts() | {"container": stored["container"]})
     stored["container"]["stdio"]["pipe:[1]"] = 4
-    assert fault_in(tree_facts() | stored)
+    assert find_problem(tree_facts() | stored)
 
 
 @pytest.mark.parametrize("seconds", [-(1 << 63), -62_135_596_800, 253_402_214_400, (1 << 63) - 1])
 def test_files_of_any_time(seconds: int) -> None:
     """Of the years 1 and 9999, for example: a tmpfs keeps what `touch -d` says."""
     file = FileRecord(1, "/data", 0, 0, 10, 0o100644, mtime_ns=seconds * 10**9 + 999_999_999)
-    assert fault_in(tree_facts(files=[asdict(file)])) is None
+    assert find_problem(tree_facts(files=[asdict(file)])) is None
 
 
 @pytest.mark.parametrize(
@@ -72,12 +72,12 @@ def test_what_nobody_wrote(path: tuple[str | int, ...], value: object, fault: st
         inner = inner[step]
     inner[path[-1]] = value
     with pytest.raises(AssertionError, match=fault):
-        assert fault_in(found) is None, fault_in(found)
+        assert find_problem(found) is None, find_problem(found)
 
 
 def test_what_a_newer_version_may_have_written() -> None:
     file = asdict(FileRecord(1, "/data", 0, 0, 10, 0o100644)) | {"new": 1}
-    assert fault_in(tree_facts(files=[file])) == Fault("its tree.files[0].new", unknown=True)
+    assert find_problem(tree_facts(files=[file])) == MetadataProblem("its tree.files[0].new", unknown=True)
 
 
 def places(found: Any) -> Iterator[tuple[Any, Any]]:
@@ -93,4 +93,4 @@ def test_a_value_of_another_type(random: Any, value: Any) -> None:
     inner, key = random.choice(list(places(found)))
     before, inner[key] = inner[key], value
     if type(value) is not type(before) and not isinstance(before, bool):
-        assert fault_in(found)
+        assert find_problem(found)

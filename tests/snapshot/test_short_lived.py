@@ -16,9 +16,9 @@ import pytest
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import contents as carried_files
-from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.metadata import describe
 from cw_snapshot.snapshot.preflight.job import isolation_findings
@@ -62,9 +62,9 @@ def child() -> Iterator[Child]:
         procfs.mappings,
         procfs.descriptors,
         procfs.thread_states,
-        vm_flags.foresee,
-        lambda pid: describe.process(Member(pid, pid)),
-        lambda pid: carried_files.find(pid, [], []),
+        vm_flags.inspect_mappings,
+        lambda pid: describe.process_metadata(TreeProcess(pid, pid)),
+        lambda pid: carried_files.writable_tmpfs_files(pid, [], []),
     ],
 )
 def test_what_looks_says_that_it_has_ended(
@@ -78,22 +78,22 @@ def test_what_looks_says_that_it_has_ended(
 
 @pytest.mark.parametrize("end", [Child.become_zombie, Child.vanish])
 def test_preflight_and_prediction_leave_it_out(child: Child, end: Callable[[Child], None]) -> None:
-    root, member = Member(os.getpid(), os.getpid()), Member(child.pid, child.pid)
+    root, member = TreeProcess(os.getpid(), os.getpid()), TreeProcess(child.pid, child.pid)
     tree = Tree(root, (root, member))
-    facts = preflight.gather(tree)
+    facts = process_info.gather(tree)
     assert [one.member for one in facts] == [root, member]
     end(child)
     old_criu = Criu(binary=Path("criu"), version=(4, 1), pycriu=Path("pycriu"))
     for one in facts:
-        list(preflight._about_process(one, old_criu))
+        list(preflight._check_process(one, old_criu))
     assert list(isolation_findings.findings(tree)) is not None
-    assert [one.member for one in preflight.gather(tree)] in ([root], [root, member])
+    assert [one.member for one in process_info.gather(tree)] in ([root], [root, member])
     assert tree_size.read(tree).processes >= 1
 
 
 def test_one_whose_last_thread_is_still_exiting_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its main thread is a zombie meanwhile, as after pthread_exit."""
-    monkeypatch.setattr(preflight, "_EXIT", timedelta(seconds=60))
+    monkeypatch.setattr(preflight, "_EXIT_TIMEOUT", timedelta(seconds=60))
     text = """import ctypes, os, threading, time
 threading.Thread(target=lambda: (os.read(0, 1), time.sleep(0.3), os._exit(0))).start()
 ctypes.CDLL(None).pthread_exit(0)"""
@@ -101,5 +101,5 @@ ctypes.CDLL(None).pthread_exit(0)"""
         eventually("its main thread has ended", lambda: procfs.read_stat(exiting.pid).state == "Z")
         assert exiting.stdin
         exiting.stdin.close()
-        member = Member(exiting.pid, exiting.pid)
-        assert not list(preflight._about_main_threads(Tree(member, (member,))))
+        member = TreeProcess(exiting.pid, exiting.pid)
+        assert not list(preflight._check_main_threads(Tree(member, (member,))))

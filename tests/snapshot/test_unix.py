@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.unix import diag
-from cw_snapshot.snapshot.unix.findings import Outside, judge
+from cw_snapshot.snapshot.unix.findings import ExternalConnection, finding_for
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_only_an_idle_connection_to_a_known_service_is_silent(
     name: bytes, unread: int, unsent: int, code: str | None
 ) -> None:
     end = diag.UnixSocket(7, socket.SOCK_STREAM, diag.ESTABLISHED, unread=unread, unsent=unsent)
-    found = judge(Outside(end, "pid 1 fd 3", peer_name=name))
+    found = finding_for(ExternalConnection(end, "pid 1 fd 3", peer_name=name))
     assert (found and found.code) == code
 
 

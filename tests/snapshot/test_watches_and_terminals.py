@@ -16,7 +16,7 @@ LINE = (
 
 def test_watches_with_and_without_a_handle() -> None:
     bare, full = watches.parse("ino:\t5\ninotify wd:1 ino:2 sdev:3 mask:4 ignored_mask:0 \n" + LINE)
-    assert bare == watches.Watch(3, 2, b"")
+    assert bare == watches.InotifyWatch(3, 2, b"")
     assert (full.st_dev, full.inode) == (os.makedev(259, 257), 31)
     assert full.handle == b"\2\0\0\0\x81\0\0\0\xbe\xef"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot import work_folder
-from cw_snapshot.snapshot.work_folder import WorkFolder, remove_folder, taken_over, work_folder_of
+from cw_snapshot.snapshot.work_folder import WorkFolder, lock_if_abandoned, remove_folder, work_folder_of
 
 NAME = f"test-of-work-folders.{os.getpid()}"
 
@@ -21,7 +21,7 @@ def test_another_operation_removes_it_before_it_is_locked(monkeypatch: pytest.Mo
         if len(removed) < 2:
             with monkeypatch.context() as context:
                 context.setattr(work_folder.fcntl, "flock", flock)
-                with taken_over(work_folder_of(NAME)) as ours:
+                with lock_if_abandoned(work_folder_of(NAME)) as ours:
                     assert ours, "nothing tells it from an abandoned one yet"
                     remove_folder(work_folder_of(NAME))
             removed.append(fd)
@@ -31,7 +31,7 @@ def test_another_operation_removes_it_before_it_is_locked(monkeypatch: pytest.Mo
     work = WorkFolder(NAME)
     try:
         assert len(removed) == 2
-        with taken_over(work.path) as ours:
+        with lock_if_abandoned(work.path) as ours:
             assert work.path.is_dir() and not ours
     finally:
         work.remove()
@@ -46,9 +46,9 @@ def test_homes_made_at_the_same_moment_all_count(tmp_path: Path, monkeypatch: py
     usual.unlink()
     usual.mkdir(mode=0o700)
     assert work_folder.folders_in_use() == [work.path] == [work_folder_of(NAME)]
-    with work_folder.entry_lock():
+    with work_folder.registration_lock():
         for home in (usual, work.path.parent):
-            with taken_over(home) as free:
+            with lock_if_abandoned(home) as free:
                 assert not free
     work.remove()
 
@@ -64,6 +64,6 @@ def test_who_waited_for_a_removed_folder_has_not_its_successor(monkeypatch: pyte
         flock(fd, how)
 
     monkeypatch.setattr(work_folder.fcntl, "flock", late)
-    with taken_over(first.path) as ours:
+    with lock_if_abandoned(first.path) as ours:
         assert not ours
     successors[0].remove()

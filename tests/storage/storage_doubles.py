@@ -337,7 +337,7 @@ def pour(repository: Repository, ref: ManifestRef, threads: int = 2) -> dict[str
     """Everything in a tree, stream by stream."""
     tree = TreeReader(repository, ref)
     sinks = {name: PageRecorder() for name in tree.streams}
-    tree.pour(sinks, threads=threads)
+    tree.restore_pages(sinks, threads=threads)
     return sinks
 
 

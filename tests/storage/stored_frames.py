@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from cw_snapshot.storage.format.codec import Decompressor, Frames
+from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
 from cw_snapshot.storage.pages import Bytes
 
 
-def frames_of(frames: Sequence[Bytes], codecs: Sequence[int], sizes: Sequence[int]) -> Frames:
+def frames_of(frames: Sequence[Bytes], codecs: Sequence[int], sizes: Sequence[int]) -> FrameBatch:
     """Frames that lie one behind the other; `sizes` are the bytes of their chunks."""
     stored = np.array([len(frame) for frame in frames], np.uint32)
-    return Frames(
+    return FrameBatch(
         data=b"".join(frames),
         at=np.cumsum(stored, dtype=np.uint32) - stored,
         stored=stored,

@@ -19,7 +19,7 @@ from stored_frames import decompressed, frames_of
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.format.codec import Codec, Compressor, Decompressor
-from cw_snapshot.storage.format.compression import Effort
+from cw_snapshot.storage.format.compression import CompressionEffort
 
 
 def numbers(kind: str, count: int = 1 << 15, seed: int = 0) -> bytes:
@@ -30,14 +30,14 @@ def numbers(kind: str, count: int = 1 << 15, seed: int = 0) -> bytes:
     return singles.astype(kind).tobytes()
 
 
-def stored_share(data: bytes, effort: Effort = Effort.USUAL) -> tuple[Codec, float]:
+def stored_share(data: bytes, effort: CompressionEffort = CompressionEffort.USUAL) -> tuple[Codec, float]:
     """The codec and what is left of `data`, which comes back unchanged."""
     codec, stored = Compressor().compress(memoryview(bytearray(data)), effort)
     assert decompressed(stored, codec, len(data)) == data
     return codec, len(stored) / len(data)
 
 
-@pytest.mark.parametrize("effort", Effort)
+@pytest.mark.parametrize("effort", CompressionEffort)
 @pytest.mark.parametrize(
     ("data", "codec"),
     [
@@ -47,7 +47,7 @@ def stored_share(data: bytes, effort: Effort = Effort.USUAL) -> tuple[Codec, flo
         (bytes(4096), Codec.ZSTD),
     ],
 )
-def test_what_is_no_numbers(data: bytes, codec: Codec, effort: Effort) -> None:
+def test_what_is_no_numbers(data: bytes, codec: Codec, effort: CompressionEffort) -> None:
     assert stored_share(data, effort)[0] == codec
 
 
@@ -61,7 +61,7 @@ def test_numbers_are_stored_by_planes(kind: str, codec: Codec, most: float) -> N
     found, share = stored_share(data)
     assert found is codec
     assert share < min(most, len(zstandard.compress(data, 1)) / len(data))
-    assert stored_share(data, Effort.LEAST) == (Codec.RAW, 1)
+    assert stored_share(data, CompressionEffort.LEAST) == (Codec.RAW, 1)
 
 
 def test_addresses_are_no_numbers() -> None:
@@ -100,7 +100,7 @@ def test_neighbours_of_another_kind() -> None:
 def test_more_of_a_tensor_needs_no_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     compressor = Compressor()
     compressor.compress(memoryview(bytearray(numbers("<f4"))))
-    monkeypatch.setattr(compressor, "_choose", None)
+    monkeypatch.setattr(compressor, "_choose_codec", None)
     codec, _ = compressor.compress(memoryview(bytearray(numbers("<f4", seed=1))))
     assert codec is Codec.PLANES_4
 
@@ -108,7 +108,7 @@ def test_more_of_a_tensor_needs_no_samples(monkeypatch: pytest.MonkeyPatch) -> N
 def test_more_effort_stores_less() -> None:
     source = Path(inspect.__file__).read_bytes()
     text = source[: len(source) // 4096 * 4096]
-    assert stored_share(text, Effort.MOST)[1] < stored_share(text)[1]
+    assert stored_share(text, CompressionEffort.MOST)[1] < stored_share(text)[1]
 
 
 def test_planes_as_they_are_documented() -> None:

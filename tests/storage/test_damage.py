@@ -57,7 +57,7 @@ def restored(backend: MemoryBackend, snapshot: str, kind: str) -> dict[str, Page
     tree = TreeReader(repository, manifest_of(commit))
     sinks = {name: PageRecorder() for name in tree.streams}
     try:
-        tree.pour(sinks, threads=1)
+        tree.restore_pages(sinks, threads=1)
     finally:
         for name, sink in sinks.items():
             assert sink.pages.items() <= pages_of(STREAMS[name]).items(), "a wrong page was delivered"

@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.storage.documents import Fields, canonical, check_seal, parse_object, seal, unhex
+from cw_snapshot.storage.documents import (
+    JsonFields,
+    canonical,
+    encode_with_checksum,
+    parse_object,
+    unhex,
+    verify_checksum,
+)
 
 documents = st.dictionaries(
     st.text(max_size=8),
@@ -25,9 +32,9 @@ documents = st.dictionaries(
 
 @given(documents)
 def test_seal(document: dict[str, object]) -> None:
-    data = seal(document)
+    data = encode_with_checksum(document)
     parsed = parse_object(data)
-    check_seal(parsed, data)
+    verify_checksum(parsed, data)
     assert {k: v for k, v in parsed.items() if k != "checksum"} == {
         k: v for k, v in document.items() if k != "checksum"
     }
@@ -35,11 +42,11 @@ def test_seal(document: dict[str, object]) -> None:
 
 @given(documents, st.data())
 def test_any_flipped_bit_breaks_the_seal(document: dict[str, object], data: st.DataObject) -> None:
-    sealed = bytearray(seal(document))
+    sealed = bytearray(encode_with_checksum(document))
     at = data.draw(st.integers(0, len(sealed) - 1))
     sealed[at] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(ValueError, match=r"."):
-        check_seal(parse_object(bytes(sealed)), bytes(sealed))
+        verify_checksum(parse_object(bytes(sealed)), bytes(sealed))
 
 
 @pytest.mark.parametrize(
@@ -61,7 +68,7 @@ def test_what_json_can_not_hold(value: object) -> None:
 
 
 def test_fields() -> None:
-    fields = Fields(
+    fields = JsonFields(
         {"s": "x", "n": 3, "b": True, "m": {}, "l": [], "none": None, "h": "00ff", "big": 1 << 63}
     )
     assert (fields.text("s"), fields.number("n"), fields.flag("b")) == ("x", 3, True)
@@ -80,7 +87,7 @@ def test_fields() -> None:
         lambda: fields.fields("s"),
         lambda: fields.hex("h", 3),
         lambda: fields.optional_text("n"),
-        lambda: Fields([]),
+        lambda: JsonFields([]),
     ):
         with pytest.raises(ValueError, match=r"."):
             wrong()

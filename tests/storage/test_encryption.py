@@ -19,7 +19,7 @@ from storage_doubles import (
 
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.encryption.keys import KeyFile, MasterKey, Passphrase
 from cw_snapshot.storage.errors import (
     CommitDamagedError,
@@ -153,25 +153,25 @@ def test_swapped_packs(backend: MemoryBackend, encrypted: Repository) -> None:
 
 def test_swapped_frames() -> None:
     """The hashes of chunks would tell it too: so without them."""
-    sealer = Sealer("ab" * 16, bytes(32))
-    pack, other = sealer.new_pack(), sealer.new_pack()
+    sealer = RepositoryCipher("ab" * 16, bytes(32))
+    pack, other = sealer.for_new_pack(), sealer.for_new_pack()
     frame = memoryview(bytearray(100 + pack.overhead))
-    pack.seal(b"x" * 100, 48, frame)
+    pack.encrypt(b"x" * 100, 48, frame)
     assert b"xx" not in bytes(frame)
-    assert sealer.pack(pack.salt).open(frame, 48) == b"x" * 100
+    assert sealer.for_pack(pack.salt).decrypt(frame, 48) == b"x" * 100
     for opener, offset in ((pack, 164), (other, 48)):
         with pytest.raises(ValueError, match="another"):
-            opener.open(frame, offset)
+            opener.decrypt(frame, offset)
 
 
 def test_an_object_of_another_kind_or_repository() -> None:
-    sealer = Sealer("ab" * 16, bytes(32))
-    sealed = sealer.seal(b"x", "index")
-    assert bytes(sealer.open(sealed, "index")) == b"x"
-    assert sealer.seal(b"x", "index") != sealed
-    for opener, kind in ((sealer, "manifest"), (Sealer("cd" * 16, bytes(32)), "index")):
+    sealer = RepositoryCipher("ab" * 16, bytes(32))
+    sealed = sealer.encrypt(b"x", "index")
+    assert bytes(sealer.decrypt(sealed, "index")) == b"x"
+    assert sealer.encrypt(b"x", "index") != sealed
+    for opener, kind in ((sealer, "manifest"), (RepositoryCipher("cd" * 16, bytes(32)), "index")):
         with pytest.raises(ValueError, match="does not open"):
-            opener.open(sealed, kind)
+            opener.decrypt(sealed, kind)
 
 
 def test_an_open_pack_has_no_place_in_it(backend: MemoryBackend, encrypted: Repository) -> None:

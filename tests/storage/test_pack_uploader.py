@@ -30,17 +30,17 @@ from storage_strategies import pieces
 
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.packs import Frame, PackBuilder, read_footer
 from cw_snapshot.storage.interfaces import Claim
 from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.pipeline import Monitor, Pool
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.pack_uploader import LanePacks
-from cw_snapshot.storage.write.writer import WriterSizes, share_memory
+from cw_snapshot.storage.write.pack_uploader import PackUploader
+from cw_snapshot.storage.write.writer import WriterSizes, divide_memory
 
 
 def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None:
@@ -50,21 +50,21 @@ def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None
         entered.set()
         assert go_on.wait(60)
 
-    monitor = Monitor()
-    buffers = Pool(monitor, lambda: np.empty(MIB, np.uint8), 3)
-    sealer = Sealer("0" * 32, None)
-    lanes = LanePacks(
+    monitor = PipelineMonitor()
+    buffers = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 3)
+    sealer = RepositoryCipher("0" * 32, None)
+    lanes = PackUploader(
         monitor, FaultyBackend(backend, hold), buffers, sealer, target=1, max_entries=8, uploaders=1
     )
     frame = Frame(b"i" * 32, 0, PAGE_SIZE, bytes(PAGE_SIZE))
     lanes.append("lane", [frame])  # one frame fills a pack
     assert entered.wait(60)
-    assert not lanes.waiting
+    assert not lanes.backlogged
     lanes.append("lane", [frame])
-    assert lanes.waiting
+    assert lanes.backlogged
     go_on.set()
     lanes.finish()
-    assert not lanes.waiting
+    assert not lanes.backlogged
 
 
 def test_no_pack_is_stored_before_its_last_frame_is_in_it(
@@ -79,11 +79,11 @@ def test_no_pack_is_stored_before_its_last_frame_is_in_it(
         fill(self, at, frame)
 
     monkeypatch.setattr(PackBuilder, "fill", slow)
-    monitor = Monitor()
-    buffers = Pool(monitor, lambda: np.empty(MIB, np.uint8), 2)
+    monitor = PipelineMonitor()
+    buffers = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 2)
     watched = FaultyBackend(backend, lambda verb, name: stored.set())
-    sealer = Sealer("0" * 32, None)
-    lanes = LanePacks(monitor, watched, buffers, sealer, target=1, max_entries=8, uploaders=1)
+    sealer = RepositoryCipher("0" * 32, None)
+    lanes = PackUploader(monitor, watched, buffers, sealer, target=1, max_entries=8, uploaders=1)
     data = random_pages(1)
     lanes.append("lane", [Frame(b"i" * 32, 0, PAGE_SIZE, data)])
     (pack,) = lanes.finish()
@@ -95,7 +95,7 @@ def test_who_waits_for_the_store_compresses_more(
 ) -> None:
     stored = []
     for waiting in (False, True):
-        monkeypatch.setattr(LanePacks, "waiting", waiting)
+        monkeypatch.setattr(PackUploader, "backlogged", waiting)
         with writer(repository, broker=LocalBroker(ChunkIndex([]))) as tree:
             tree.add_stream("text", BytesSource(Path(inspect.__file__).read_bytes()), "lane")
             tree.finish({})
@@ -111,18 +111,18 @@ def test_packs_keep_the_order_of_the_addresses(
 ) -> None:
     """Whatever order the workers finish in: a restore should read packs from front to back."""
     rng = np.random.default_rng(0)
-    append = LanePacks.append
+    append = PackUploader.append
 
     class Jumbling(LocalBroker):
         def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
             time.sleep(float(rng.uniform(0, 0.01)))
             return super().claim(ids)
 
-    def hesitating(self: LanePacks, lane: str, frames: list[Frame]) -> None:
+    def hesitating(self: PackUploader, lane: str, frames: list[Frame]) -> None:
         time.sleep(float(rng.uniform(0, 0.01)))
         append(self, lane, frames)
 
-    monkeypatch.setattr(LanePacks, "append", hesitating)
+    monkeypatch.setattr(PackUploader, "append", hesitating)
     data = random_pages(600)
     broker = Jumbling(ChunkIndex([]))
     sizes = WriterSizes(read_unit=8 * PAGE_SIZE, pack_target=4 * MIB, pack_entries=1024)
@@ -180,7 +180,7 @@ def test_more_lanes_than_buffers(repository: Repository) -> None:
     """Packs get smaller; nothing stands still."""
     streams = {f"lane/{n}": [(0, random_pages(40, n))] for n in range(20)}
     budget = 1536 << 10
-    assert share_memory(budget, SMALL_SIZES, SMALL_CHUNKS, 3).packs == 2
+    assert divide_memory(budget, SMALL_SIZES, SMALL_CHUNKS, 3).packs == 2
     errors: list[BaseException] = []
     with writer(repository, memory=budget, threads=3) as tree:
 

@@ -8,7 +8,14 @@ import pytest
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.errors import StoppedError
-from cw_snapshot.storage.pipeline import Channel, Crew, Monitor, Pool, run_ahead, run_crew
+from cw_snapshot.storage.pipeline import (
+    BufferPool,
+    PipelineMonitor,
+    WorkerPool,
+    WorkQueue,
+    run_with_prefetch,
+    run_workers,
+)
 
 
 class Broken(Exception):  # noqa: N818
@@ -17,7 +24,7 @@ class Broken(Exception):  # noqa: N818
 
 def test_a_crew_works_off_everything() -> None:
     done: list[int] = []
-    run_crew(Monitor(), range(1000), lambda: done.append, name="t", threads=4)
+    run_workers(PipelineMonitor(), range(1000), lambda: done.append, name="t", threads=4)
     assert sorted(done) == list(range(1000))
 
 
@@ -32,7 +39,7 @@ def test_every_thread_is_initialised_before_it_works() -> None:
     def work(_: int) -> None:
         assert ready.yes
 
-    run_crew(Monitor(), range(50), lambda: work, name="t", threads=3, worker_init=init)
+    run_workers(PipelineMonitor(), range(50), lambda: work, name="t", threads=3, worker_init=init)
     assert len(calls) == 3
 
 
@@ -55,7 +62,7 @@ def test_the_first_failure_stops_all_and_is_raised(where: str) -> None:
 
     init = fail if where == "init" else None
     with pytest.raises(Broken, match=where):
-        run_crew(Monitor(), range(100_000), worker, name="t", threads=2, worker_init=init)
+        run_workers(PipelineMonitor(), range(100_000), worker, name="t", threads=2, worker_init=init)
     assert len(done) < 100_000
 
 
@@ -66,13 +73,13 @@ def test_a_stopped_error_of_another_operation_is_a_failure_here() -> None:
         raise StoppedError(what="elsewhere")
 
     with pytest.raises(StoppedError, match="elsewhere"):
-        run_crew(Monitor(), [1], lambda: work, name="t", threads=1)
+        run_workers(PipelineMonitor(), [1], lambda: work, name="t", threads=1)
 
 
 def test_waits_end_when_the_operation_fails() -> None:
-    monitor = Monitor()
-    channel: Channel[int] = Channel(monitor)
-    pool = Pool(monitor, object, 1)
+    monitor = PipelineMonitor()
+    channel: WorkQueue[int] = WorkQueue(monitor)
+    pool = BufferPool(monitor, object, 1)
     pool.take()
     seen: list[BaseException | None] = []
 
@@ -96,7 +103,7 @@ def test_waits_end_when_the_operation_fails() -> None:
 
 
 def test_a_failure_is_raised_once_then_given_as_the_cause() -> None:
-    monitor = Monitor()
+    monitor = PipelineMonitor()
     monitor.check()
     failure = Broken("x")
     monitor.fail(failure)
@@ -109,7 +116,7 @@ def test_a_failure_is_raised_once_then_given_as_the_cause() -> None:
 
 
 def test_who_waits_reports_the_failure_that_nobody_raised() -> None:
-    monitor = Monitor()
+    monitor = PipelineMonitor()
     failure = Broken("of a worker")
     monitor.fail(failure)
     with pytest.raises(Broken) as error, monitor.reporting(), monitor.changed:
@@ -118,7 +125,7 @@ def test_who_waits_reports_the_failure_that_nobody_raised() -> None:
 
 
 def test_an_error_inside_fails_the_operation_and_is_not_raised_again() -> None:
-    monitor = Monitor()
+    monitor = PipelineMonitor()
     with pytest.raises(Broken), monitor.reporting():
         raise Broken("x")
     with pytest.raises(StoppedError):
@@ -127,32 +134,32 @@ def test_an_error_inside_fails_the_operation_and_is_not_raised_again() -> None:
 
 def test_an_interrupt_ends_the_crew(monkeypatch: pytest.MonkeyPatch) -> None:
     release = threading.Event()
-    join = Crew.join
+    join = WorkerPool.join
     calls = []
 
-    def interrupted(self: Crew[int]) -> None:
+    def interrupted(self: WorkerPool[int]) -> None:
         calls.append(1)
         if len(calls) == 1:
             raise KeyboardInterrupt
         release.set()
         join(self)
 
-    monkeypatch.setattr(Crew, "join", interrupted)
+    monkeypatch.setattr(WorkerPool, "join", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        run_crew(Monitor(), range(1000), lambda: lambda _: release.wait(5), name="t", threads=2)
+        run_workers(PipelineMonitor(), range(1000), lambda: lambda _: release.wait(5), name="t", threads=2)
     assert len(calls) == 2
 
 
 def test_a_pool_makes_no_more_than_its_limit() -> None:
-    monitor, made = Monitor(), []
-    pool = Pool(monitor, lambda: made.append(1) or object(), 3)
+    monitor, made = PipelineMonitor(), []
+    pool = BufferPool(monitor, lambda: made.append(1) or object(), 3)
 
     def use(_: int) -> None:
         thing = pool.take()
         assert pool.taken <= 3
         pool.give(thing)
 
-    run_crew(monitor, range(500), lambda: use, name="t", threads=8)
+    run_workers(monitor, range(500), lambda: use, name="t", threads=8)
     assert 1 <= len(made) <= 3
     assert pool.taken == 0
 
@@ -167,9 +174,9 @@ def test_threads_that_can_not_be_started_leave_none_behind(monkeypatch: pytest.M
         start(self)
 
     monkeypatch.setattr(threading.Thread, "start", limited)
-    monitor = Monitor()
+    monitor = PipelineMonitor()
     with pytest.raises(RuntimeError):
-        Crew(monitor, Channel(monitor), lambda: lambda _: None, name="t", threads=4)
+        WorkerPool(monitor, WorkQueue(monitor), lambda: lambda _: None, name="t", threads=4)
     for thread in started:
         thread.join(5)
         assert not thread.is_alive()
@@ -179,7 +186,7 @@ def test_threads_that_can_not_be_started_leave_none_behind(monkeypatch: pytest.M
 def test_nobody_at_work_is_an_error(threads: int) -> None:
     """Otherwise nothing would be done, and it would look like success."""
     with pytest.raises(InternalError):
-        run_crew(Monitor(), [1], lambda: lambda _: None, name="t", threads=threads)
+        run_workers(PipelineMonitor(), [1], lambda: lambda _: None, name="t", threads=threads)
 
 
 def test_what_is_next_is_fetched_while_others_work() -> None:
@@ -199,9 +206,9 @@ def test_what_is_next_is_fetched_while_others_work() -> None:
         assert len(fetched) <= len(done) + 5
         done.append(item)
 
-    run_ahead(Monitor(), range(100), fetch, lambda: work, name="t", fetchers=3, threads=2)
+    run_with_prefetch(PipelineMonitor(), range(100), fetch, lambda: work, name="t", fetchers=3, threads=2)
     assert sorted(done) == list(range(100))
-    run_ahead(Monitor(), [], fetch, lambda: work, name="t", fetchers=3, threads=2)
+    run_with_prefetch(PipelineMonitor(), [], fetch, lambda: work, name="t", fetchers=3, threads=2)
     assert len(done) == 100
 
 
@@ -217,5 +224,7 @@ def test_a_failure_ahead_or_behind_stops_both(where: str) -> None:
 
     fetch, work = partial(step, "fetch"), partial(step, "work")
     with pytest.raises(Broken, match=where):
-        run_ahead(Monitor(), range(100_000), fetch, lambda: work, name="t", fetchers=2, threads=2)
+        run_with_prefetch(
+            PipelineMonitor(), range(100_000), fetch, lambda: work, name="t", fetchers=2, threads=2
+        )
     assert len(done) < 100_000

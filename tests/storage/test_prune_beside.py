@@ -39,7 +39,7 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import commit_in_time
+from cw_snapshot.storage.write.safe_commit import commit_safely
 
 GRACE = timedelta(seconds=2)
 TRUSTED_SECONDS = 0.3
@@ -58,7 +58,7 @@ def take_by(repository: Repository, index: ChunkIndex, data: bytes) -> ManifestR
 
 def commit(repository: Repository, index: ChunkIndex, ref: ManifestRef) -> Commit:
     nodes = [NodeManifest("node", ref.digest, ref.size)]
-    return commit_in_time(repository, index=index, nodes=nodes, job="job", incarnation=0)
+    return commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
 
 
 def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

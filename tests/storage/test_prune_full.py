@@ -25,7 +25,7 @@ from storage_doubles import (
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
-from cw_snapshot.storage.errors import NoRoomToCondemnError, StoreFullError
+from cw_snapshot.storage.errors import NoRoomToPruneError, StoreFullError
 from cw_snapshot.storage.format.commit import Commit
 
 pytestmark = pytest.mark.usefixtures("clock")
@@ -127,7 +127,7 @@ def test_where_nothing_can_be_condemned_it_is_told(
     ]
     clock.sleep(2 * DAY)
     repository.backend.put("pins/job/x", b"")
-    with pytest.raises(NoRoomToCondemnError, match="quota exceeded") as error:
+    with pytest.raises(NoRoomToPruneError, match="quota exceeded") as error:
         run_prune(full, policy=RetentionPolicy(last=1))
     assert error.value.evidence == [f"deleted: job/{refs[0].snapshot}"]
     assert "--alone" in error.value.fix

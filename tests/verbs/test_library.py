@@ -146,7 +146,7 @@ def test_devices_go_down_and_up_with_the_communicators(built: Path, tmp_path: Pa
     environment = with_libraries(NEEDED) | {"LD_LIBRARY_PATH": str(built), "SYSFS_PATH": str(built)}
 
     def ask(line: str = "status") -> Any:
-        return plugin_control.ask(rank.pid, line, kind="nccl")
+        return plugin_control.request(rank.pid, line, kind="nccl")
 
     def holds_devices() -> bool:
         return "/uverbs0" in Path(f"/proc/{rank.pid}/maps").read_text()

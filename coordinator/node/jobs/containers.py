@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.records.jobs.ids import fitted
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, tree_stores
-from cw_snapshot.coordinator.records.jobs.standbys import Target
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
@@ -33,16 +33,16 @@ def container_of(pid: int) -> Container:
     return container
 
 
-def target_of(container: Container, placeholder: Placeholder) -> Target:
+def target_of(container: Container, placeholder: Placeholder) -> TargetContainer:
     interfaces = None
     if container.own_network:
         with netns.network_of(placeholder.pid):
             interfaces = netns.addresses()
     pod = {"kubernetes.namespace": container.namespace, "kubernetes.pod": container.pod}
-    return Target(placeholder, container.owner, interfaces, pod if container.pod else {})
+    return TargetContainer(placeholder, container.owner, interfaces, pod if container.pod else {})
 
 
-def named_target(text: str) -> Target:
+def named_target(text: str) -> TargetContainer:
     """The value of `restore --into`: a pid, NAMESPACE/POD, or a container's name, id or cgroup."""
     if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
         pid, container = int(text), container_of(int(text))
@@ -72,7 +72,7 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
     usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
     root = lookup.job_root(container)
     lookup.refuse_exec_sessions(container, root)
-    return name or fitted(usual), root
+    return name or shorten_id(usual), root
 
 
 def _holds(container: Container, record: JobRecord) -> bool:

@@ -13,11 +13,11 @@ from cw_snapshot.coordinator.settings import Settings
 
 
 def trees(_node: str, settings: Settings, question: Facts) -> Facts:
-    """For `job`: its `trees` here, as `Sighting`s (coordinator/recovery/lost_trees.py), and whether this node
-    is `idle`.
+    """For `job`: its `trees` here, as `TreeRecord`s (coordinator/recovery/lost_trees.py), and whether this
+    node is `idle`.
     """
     job, stores = question["job"], tree_stores(settings.state_dir)
-    found = [_sighting(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
+    found = [_tree_state(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
     return {"trees": found, "idle": not any(running_jobs(settings.state_dir))}
 
 
@@ -27,7 +27,7 @@ def running_jobs(state_dir: Path) -> Iterator[str]:
         yield from (view.record.id for view in store.all_running())
 
 
-def _sighting(tree: int, view: JobView) -> Facts:
+def _tree_state(tree: int, view: JobView) -> Facts:
     record, quiet_for = view.record, None
     with suppress(OSError):
         quiet_for = time.time() - Path(record.log).stat().st_mtime

@@ -96,7 +96,7 @@ def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
 
 
 @dataclass(slots=True)
-class _Source:
+class _LogReader:
     read: ReadLog
     tail: int | None
     offset: int = 0
@@ -111,7 +111,7 @@ class _Source:
 
 def read_to_present_end(read: ReadLog, tail: int | None) -> Iterator[LogBlock]:
     """Read to the current end of the log, at least one block."""
-    source = _Source(read, tail)
+    source = _LogReader(read, tail)
     while True:
         block = source.next()
         yield block
@@ -128,7 +128,7 @@ def follow(
 
     :param tell: receives one notice for each unreachable node.
     """
-    sources = {name: _Source(read, tail) for name, read in reads.items()}
+    sources = {name: _LogReader(read, tail) for name, read in reads.items()}
     while not all(source.ended for source in sources.values()):
         idle = True
         for name, source in sources.items():
@@ -151,7 +151,7 @@ def follow(
             time.sleep(poll.total_seconds())
 
 
-class Prefixer:
+class LinePrefixer:
     """Prefixes lines from several logs with their source. Emits only whole lines."""
 
     def __init__(self, names: Iterable[str]) -> None:

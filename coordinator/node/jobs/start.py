@@ -17,18 +17,18 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
-from cw_snapshot.coordinator.records.jobs.start_findings import to_keep
+from cw_snapshot.coordinator.records.jobs.start_findings import to_record
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.resource_limits import callers_limits
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here, step_daemon
-from cw_snapshot.coordinator.state import exclusive
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
+from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
-from cw_snapshot.snapshot.launch import User, end_tree, find_user, launch_job
+from cw_snapshot.snapshot.launch import JobUser, find_user, kill_tree, launch_job
 from cw_snapshot.snapshot.native import program
-from cw_snapshot.snapshot.tuning.inherited import Inherited
+from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _FIRST_PORT = 20000
 _PORTS = 10000
@@ -58,7 +58,7 @@ class StartRequest:
     """What the command has found about the job as a whole. Its nodes add theirs."""
     strict: bool = False
     """The setting `strict_start`."""
-    inherited: Inherited | None = None
+    inherited: InheritedSettings | None = None
     """What an agent gives the job in place of its own limits, priorities and the like."""
 
 
@@ -110,7 +110,7 @@ def free_port(folder: Path) -> int:
     raise UsageError(what="no port is free for the job's rendezvous; set MASTER_PORT")
 
 
-def _user_environment(base: Mapping[str, str], user: User | None) -> dict[str, str]:
+def _user_environment(base: Mapping[str, str], user: JobUser | None) -> dict[str, str]:
     if user is None:
         return dict(base)
     return {**base, "HOME": user.home, "USER": user.name, "LOGNAME": user.name, "SHELL": user.shell}
@@ -130,11 +130,13 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
     if request.gpu:
         job |= for_snapshots(request.job, 0, job)
     found = [*request.findings, *start_checks.on_node(job, gpu=request.gpu)]
-    return start_tree(store, request, job, Place(), to_keep(request.job, found, strict=request.strict))
+    return start_tree(
+        store, request, job, TreePosition(), to_record(request.job, found, strict=request.strict)
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TreePosition:
     """Which part of a job a tree is."""
 
     node_rank: int = 0
@@ -147,7 +149,7 @@ def start_tree(
     store: JobStore,
     request: StartRequest,
     environment: Mapping[str, str],
-    place: Place,
+    place: TreePosition,
     findings: Sequence[dict[str, Any]] = (),
 ) -> JobRecord:
     """Start a job's tree on this node.
@@ -168,12 +170,12 @@ def start_tree(
     if request.gpu or WANTS_LIBRARIES in environment:
         environment = with_libraries(environment)
     user = None if request.user is None else find_user(request.user)
-    around = caller_context.surroundings
+    around = caller_context.current
     if around and user:
         user = replace(user, gid=around.gid, groups=around.groups)
     # By descriptor: root must not walk a path for a user who can change where it leads.
     folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
-    with exclusive(store.lock_path(request.job), request.job):
+    with job_lock(store.lock_path(request.job), request.job):
         incarnation, own = store.next_incarnation(request.job, place.incarnation)
         log, status = own / "output.log", own / "status.json"
         with callers_limits():
@@ -202,20 +204,20 @@ def start_tree(
                 status=status,
                 user=user.name if user else "",
                 owner=of_uid(user.uid) if user else "",
-                labels=labels_here(request.labels, environment),
+                labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
                 start_findings=findings,
             )
             store.save(record)
         except BaseException:
-            end_tree(launched)  # it would be untracked
+            kill_tree(launched)  # it would be untracked
             raise
     return record
 
 
 def caller_environment() -> dict[str, str]:
     """The caller's environment without what belongs to cw-snapshot."""
-    given = caller_context.surroundings.environment if caller_context.surroundings else os.environ
+    given = caller_context.current.environment if caller_context.current else os.environ
     kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
     if "CW_SNAPSHOT_OWN_OPENBLAS" in given:
         kept.pop("OPENBLAS_NUM_THREADS", None)

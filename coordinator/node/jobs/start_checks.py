@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.records.jobs.start_findings import read, to_keep
+from cw_snapshot.coordinator.records.jobs.start_findings import from_record, to_record
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.start import start_checks
@@ -14,14 +14,14 @@ from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.node_requests import RestoreOrder
+    from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
     from cw_snapshot.coordinator.protocol.transport import Facts
 
 
 def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False) -> list[Finding]:
     """The findings about a tree outside containers."""
     return start_checks.findings(
-        StartFacts(environment, gpu, restored, ordinary_user=caller_context.ordinary_user() is not None)
+        StartFacts(environment, gpu, restored, ordinary_user=caller_context.ordinary_uid() is not None)
     )
 
 
@@ -36,7 +36,10 @@ def in_container(
 
 
 def of_restore(
-    order: RestoreOrder, metadata: Mapping[str, Any], settings: Settings, planned: Sequence[Finding] = ()
+    order: NodeRestoreRequest,
+    metadata: Mapping[str, Any],
+    settings: Settings,
+    planned: Sequence[Finding] = (),
 ) -> list[dict[str, Any]]:
     """The findings about the new place of a snapshot's tree, and the lead's, as its record keeps them.
 
@@ -52,10 +55,10 @@ def of_restore(
         found = on_node(environment, gpu=gpu, restored=True)
     lead = order.record.get("start", {})  # an older one says nothing
     strict = settings.strict_start or bool(lead.get("strict"))
-    return to_keep(order.job, [*read(lead.get("findings", ())), *found, *planned], strict=strict)
+    return to_record(order.job, [*from_record(lead.get("findings", ())), *found, *planned], strict=strict)
 
 
-def is_trusted_with_root(order: RestoreOrder, settings: Settings) -> bool:
+def is_trusted_with_root(order: NodeRestoreRequest, settings: Settings) -> bool:
     """Whether a restore goes into a container that could take over criu, and whose owner may."""
     if not (order.into and settings.trusted_owners):
         return False
@@ -70,4 +73,4 @@ def answer(_node: str, settings: Settings, question: Facts) -> Facts:
     :raises StartRefusedError: this node's own settings refuse them.
     """
     found = on_node(question["environment"], gpu=question["gpu"])
-    return {"findings": to_keep(question["job"], found, strict=settings.strict_start)}
+    return {"findings": to_record(question["job"], found, strict=settings.strict_start)}

@@ -5,77 +5,77 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.coordinator.node.lease_guard_start import Guarding
-from cw_snapshot.coordinator.node.migration.participant import MoveWork, Steps
-from cw_snapshot.coordinator.node.operations.refusals import MoveRefusedError
+from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
+from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
+from cw_snapshot.coordinator.node.operations.refusals import MigrationRefusedError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.deadlines import JobSize
-from cw_snapshot.coordinator.protocol.page_stream import PageReceiver
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.page_stream import PageStreamReceiver
 from cw_snapshot.coordinator.protocol.transport import Facts
-from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, discard_incarnation, new_record
 from cw_snapshot.coordinator.slurm_allocation import step_daemon
-from cw_snapshot.coordinator.state import make_private, write_json
+from cw_snapshot.coordinator.state import make_private_dir, write_json
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import refusals
-from cw_snapshot.snapshot.migration import target
-from cw_snapshot.snapshot.migration.target import Arrival
+from cw_snapshot.snapshot.migration.requirements import check_target
+from cw_snapshot.snapshot.migration.target import MigrationTarget
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.network.routes import Routes
+from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation import old_addresses
 
 
-class DestinationWork(MoveWork):
+class DestinationParticipant(MigrationParticipant):
     """The tree keeps its number, its incarnation and the path of its log."""
 
-    _tree: Arrival | None = None
-    _link: PageReceiver | None = None
+    _tree: MigrationTarget | None = None
+    _link: PageStreamReceiver | None = None
     _own: Path | None = None
     """The folder for the new cw-init's status."""
     _saved: JobRecord | None = None
 
-    def _steps(self) -> Steps:
+    def _handlers(self) -> PhaseHandlers:
         return {
             Phase.PLAN: lambda: self._place.store.refuse_if_running(self._order.job),
-            Phase.AHEAD: self._ahead,
+            Phase.AHEAD: self._pre_copy,
             Phase.OPEN: self._open,
             Phase.REBUILD: self._rebuild,
             Phase.YIELD: lambda: self._footprint.unlink(missing_ok=True),  # the promise has it now
         }
 
     @property
-    def _arriving(self) -> Arrival:
+    def _target(self) -> MigrationTarget:
         assert self._tree is not None, "AHEAD comes first"
         return self._tree
 
     @property
     def _footprint(self) -> Path:
-        return self._place.store.folder(self._order.job) / FOOTPRINT
+        return self._place.store.folder(self._order.job) / FOOTPRINT_FILE
 
-    def _ahead(self) -> None:
+    def _pre_copy(self) -> None:
         order, new = self._order, self._order.addresses
         assert new is not None
         addresses = AddressMap(new.own, new.peers, new.endpoints)
-        self._findings += target.check(self._heard["outline"], addresses, find_criu())
+        self._findings += check_target(self._heard["outline"], addresses, find_criu())
         if bad := refusals(self._findings):
-            raise MoveRefusedError(bad)
+            raise MigrationRefusedError(bad)
         if order.plan_only:
-            self._link = PageReceiver(order.link_host, lambda _: None, lambda _: None)
+            self._link = PageStreamReceiver(order.link_host, lambda _: None, lambda _: None)
         else:
-            self._part = self._tree = self._arrival(addresses)
-            self._link = PageReceiver(order.link_host, self._tree.take_in, self._tree.fail)
-        old_addresses.spare(self._heard["port"])
-        self._link.dial(self._heard["port"], order.link_key, deadlines.DIAL)
+            self._part = self._tree = self._new_target(addresses)
+            self._link = PageStreamReceiver(order.link_host, self._tree.receive, self._tree.fail)
+        old_addresses.exempt_port(self._heard["port"])
+        self._link.connect(self._heard["port"], order.link_key, deadlines.DIAL)
         if self._tree is not None:
-            self._tree.ahead()
+            self._tree.pre_copy()
 
-    def _arrival(self, addresses: AddressMap) -> Arrival:
+    def _new_target(self, addresses: AddressMap) -> MigrationTarget:
         record = self._heard["record"]
         _, self._own = self._place.store.next_incarnation(self._order.job, record["incarnation"])
-        make_private(Path(record["log"]).parent)
-        size = JobSize(self._heard["processes"], 0, len(self._heard["outline"]["sockets"]))
-        return Arrival(
+        make_private_dir(Path(record["log"]).parent)
+        size = DeadlineInputs(self._heard["processes"], 0, len(self._heard["outline"]["sockets"]))
+        return MigrationTarget(
             criu=find_criu(),
             name=self._place.name,
             log=Path(record["log"]),
@@ -91,17 +91,17 @@ class DestinationWork(MoveWork):
         )
 
     def _open(self) -> None:
-        self._arriving.open()
+        self._target.open()
         self._register()
 
     def _rebuild(self) -> None:
-        self._arriving.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
-        self._arriving.reset(self._heard["routes"].get("outside", ()))
+        self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+        self._target.reset(self._heard["routes"].get("outside", ()))
         self._register()
 
     def _register(self) -> None:
         """Record the tree's cw-init, so that `stop` and `restore` find it, unless that is done."""
-        order, launched, old = self._order, self._arriving.launched, self._heard["record"]
+        order, launched, old = self._order, self._target.launched, self._heard["record"]
         assert launched is not None and self._own is not None
         if self._saved is not None and self._saved.init == launched.init:
             return
@@ -111,19 +111,19 @@ class DestinationWork(MoveWork):
         record = new_record(order.job, old["incarnation"], launched, status=self._own / "status.json", **kept)
         self._saved = replace(record, started=old["started"], owner=old.get("owner", ""))
         self._place.store.save(self._saved)
-        self._routes = Routes(order.job, order.tree, launched.init)
+        self._routes = TreeRoutes(order.job, order.tree, launched.init)
         self._routes.prepare()
         if self._heard.get("lease"):
             told = {"node": "an unnamed node", **self._heard}  # older commands don't say
-            Guarding(told, self._place.store, order.tree, launched.init, Path(old["log"])).confirm()
+            LeaseGuardProcess(told, self._place.store, order.tree, launched.init, Path(old["log"])).confirm()
 
-    def _break(self, error: Exception) -> None:
+    def _fail_waits(self, error: Exception) -> None:
         for waiting in (self._tree, self._link):
             if waiting is not None:
                 waiting.fail(error)
 
     def _summary(self) -> Facts:
-        return {**self._arriving.stats, "notes": list(map(str, self._arriving.notes))}
+        return {**self._target.stats, "notes": list(map(str, self._target.notes))}
 
     def undo(self, error: BaseException | None = None) -> None:
         if self._tree is not None:

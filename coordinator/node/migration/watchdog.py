@@ -14,11 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome
-from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
-from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE, Ledger
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE, DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import tree_stores
-from cw_snapshot.coordinator.records.liveness import lives
-from cw_snapshot.coordinator.state import BusyError, exclusive, read_json, read_record
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.state import BusyError, job_lock, read_json, read_record
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.snapshot.network import routes
 
@@ -26,7 +26,7 @@ _ROUND_SECONDS = 2.0
 _log = logging.getLogger(__name__)
 
 
-class MoveWatch:
+class MigrationWatchdog:
     """Two threads that last as long as the agent.
 
     :param renew: answers the guards of leases, which use the same UDP port.
@@ -35,7 +35,7 @@ class MoveWatch:
     def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
         self._renew = renew
         self._state_dir = state_dir
-        self._ledger = Ledger(state_dir)
+        self._ledger = DecisionLog(state_dir)
         self._wake = threading.Event()
         self._said: set[str] = set()
 
@@ -46,7 +46,7 @@ class MoveWatch:
             link, resolved = migration_outcome.datagram_socket(address)
             link.bind(resolved)
         except OSError as error:
-            self._say(
+            self._warn_once(
                 f"warning: can't answer for the verdicts of moves, or for leases, on UDP {address}: {error}"
             )
         else:
@@ -56,17 +56,19 @@ class MoveWatch:
         """A worker has exited."""
         self._wake.set()
 
-    def settle(self, operation: str, proposed: Verdict | None) -> Verdict | None:
+    def settle(self, operation: str, proposed: MigrationOutcome | None) -> MigrationOutcome | None:
         """Write a verdict unless there is one. Returns the one that stands."""
         if proposed is None:
-            return self._ledger.verdict(operation)
+            return self._ledger.outcome(operation)
         verdict = self._ledger.write(operation, proposed)
         self.wake()
         return verdict
 
-    def parked(self, operation: str) -> bool:
+    def is_prepared(self, operation: str) -> bool:
         """Whether a promise of that move has not been kept yet."""
-        return any((read_json(path) or {}).get("operation") == operation for path in self._files(PROMISE))
+        return any(
+            (read_json(path) or {}).get("operation") == operation for path in self._files(PREPARED_FILE)
+        )
 
     def _files(self, *names: str) -> list[Path]:
         """A job stays in the index while it has a promise or a footprint."""
@@ -78,39 +80,39 @@ class MoveWatch:
         ledger = self._ledger
         while True:
             try:
-                question, asker = link.recvfrom(lease_renewals.MOST_BYTES)
+                question, asker = link.recvfrom(lease_renewals.MAX_BYTES)
                 if question.startswith(lease_renewals.ASK):
                     reply = self._renew(question)
                 else:
-                    question = question[: migration_outcome.MOST_BYTES]
-                    reply = migration_outcome.answer(
-                        question, ledger.key, lambda op: ledger.write(op, Verdict.ENDED)
+                    question = question[: migration_outcome.MAX_BYTES]
+                    reply = migration_outcome.answer_datagram(
+                        question, ledger.key, lambda op: ledger.write(op, MigrationOutcome.ENDED)
                     )
                 if reply:
                     link.sendto(reply, asker)
             except Exception as error:
-                self._say(f"warning: a question for a verdict or a lease went unanswered: {error}")
+                self._warn_once(f"warning: a question for a verdict or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
         while True:
             self._wake.clear()
             try:
-                found = self._files(PROMISE, FOOTPRINT)
+                found = self._files(PREPARED_FILE, FOOTPRINT_FILE)
             except Exception as error:
                 found = []
-                self._say(f"warning: the jobs of this node can't be listed: {error}")
+                self._warn_once(f"warning: the jobs of this node can't be listed: {error}")
             for path in found:
                 try:
-                    (self._tend if path.name == PROMISE else _clear_away)(path)
+                    (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
                 except Exception as error:
-                    self._say(f"warning: {path} can't be carried out yet: {error}")
+                    self._warn_once(f"warning: {path} can't be carried out yet: {error}")
             try:
-                routes.tend()
+                routes.maintain()
             except Exception as error:
-                self._say(f"warning: the routes of moved jobs can't be checked: {error}")
-            self._wake.wait(deadlines.VERDICT_TRY.total_seconds() if found else _ROUND_SECONDS)
+                self._warn_once(f"warning: the routes of moved jobs can't be checked: {error}")
+            self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if found else _ROUND_SECONDS)
 
-    def _tend(self, path: Path) -> None:
+    def _resolve(self, path: Path) -> None:
         try:
             document = json.loads(path.read_text())
         except FileNotFoundError:
@@ -120,39 +122,44 @@ class MoveWatch:
         if document is None or document["worker"]["boot"] != boot_id():
             path.unlink()
             return
-        if lives(**document["worker"]):
-            busy = self._ledger.verdict(document["operation"]) and document["role"] == "source"
+        if process_alive(**document["worker"]):
+            busy = self._ledger.outcome(document["operation"]) and document["role"] == "source"
             patience = deadlines.DISCARD if busy else deadlines.NETWORK
             if time.monotonic() > document["due"] + patience.total_seconds():
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
             return
-        from cw_snapshot.coordinator.node.migration.commit import Promise, Terms  # most agents never need it
+        from cw_snapshot.coordinator.node.migration.commit import (  # most agents never need it
+            PreparedRecord,
+            PreparedState,
+        )
 
-        with suppress(BusyError), exclusive(path.with_name("lock"), document["job"]):
-            if (terms := read_record(path, Terms)) and not Promise(terms, self._state_dir).try_to_keep():
+        with suppress(BusyError), job_lock(path.with_name("lock"), document["job"]):
+            if (terms := read_record(path, PreparedRecord)) and not PreparedState(
+                terms, self._state_dir
+            ).try_to_resolve():
                 node = terms.decider["node"]
-                self._say(
+                self._warn_once(
                     f"job {terms.job} stays paused here until {node} gives the verdict of {terms.operation}. "
                     f"If that node is dead: cw-snapshot migrate {terms.job} --settle --assume-dead {node}"
                 )
 
-    def _say(self, text: str) -> None:
+    def _warn_once(self, text: str) -> None:
         """Log it once."""
         if text not in self._said:
             self._said.add(text)
             _log.warning("%s", text)
 
 
-def _clear_away(footprint: Path) -> None:
+def _remove_leftover_files(footprint: Path) -> None:
     """Remove the files that a destination's worker made, if it has died."""
     job = footprint.parent.name
-    with suppress(BusyError, FileNotFoundError), exclusive(footprint.with_name("lock"), job):
-        from cw_snapshot.snapshot.migration.paused_tree import Parked  # most agents never need it
+    with suppress(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):
+        from cw_snapshot.snapshot.migration.paused_tree import PausedTree  # most agents never need it
 
         with suppress(ValueError):  # half written when the node crashed
-            left = Parked.from_json(json.loads(footprint.read_text()))
+            left = PausedTree.from_json(json.loads(footprint.read_text()))
             record = read_json(footprint.with_name("job.json"))
             superseded = record and record["init"] != left.init  # a later tree may use these files
-            if not superseded and not left.clear_away():
+            if not superseded and not left.undo_file_changes():
                 return
         footprint.unlink()

@@ -22,14 +22,14 @@ from cw_snapshot.coordinator.node.monitoring import nic_counters
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.settings import Settings
 
-_KEPT = 3600.0
+_HISTORY_SECONDS = 3600.0
 """Seconds of history."""
-_READ = timedelta(seconds=3)
+_SENSOR_TIMEOUT = timedelta(seconds=3)
 """How long a question waits for one kind of sensor."""
 _HEAT_READINGS = 3
 
 
-class Counter:
+class CounterHistory:
     """How much a counter has grown. Times are monotonic seconds."""
 
     def __init__(self) -> None:
@@ -41,12 +41,12 @@ class Counter:
         if self._last is not None and value > self._last[1]:
             self._steps.append((self._last[0], value - self._last[1]))
         self._last = now, value
-        while self._steps and self._steps[0][0] < now - _KEPT:
+        while self._steps and self._steps[0][0] < now - _HISTORY_SECONDS:
             self._steps.popleft()
         return sum(step for after, step in self._steps if after >= now - window)
 
 
-class Driver:
+class NvmlProcess:
     """The process that calls NVML. One that hangs is not replaced: the next would hang beside it."""
 
     def __init__(self) -> None:
@@ -91,17 +91,17 @@ class Driver:
         self._reader, self._heard, self.asked = None, b"", None
 
 
-class History:
+class SensorHistory:
     """Turns readings into the fields of `Nic` and `Gpu` in coordinator/policy/healing/health_issues.py."""
 
     def __init__(self) -> None:
-        self._counters: dict[tuple[str | int, str], Counter] = defaultdict(Counter)
+        self._counters: dict[tuple[str | int, str], CounterHistory] = defaultdict(CounterHistory)
         self._down_since: dict[str, float | None] = {}
         """Only of NICs that were once up: unused ports are down all the time."""
         self._heat: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
         self._xids: dict[int, dict[int, float]] = defaultdict(dict)
 
-    def nic(self, read: nic_counters.Counters, now: float, window: float) -> Facts:
+    def nic(self, read: nic_counters.NicCounters, now: float, window: float) -> Facts:
         if read.up:
             self._down_since[read.name] = None
         elif self._down_since.get(read.name, now) is None:
@@ -120,17 +120,17 @@ class History:
             found["ecc_errors"] = self._counters[index, "ecc"].growth(read["ecc_errors"], now, window)
         self._heat[index].append(read.get("temperature", 0))
         self._xids[index] |= dict.fromkeys(read["xids"], now)
-        xids = sorted(xid for xid, at in self._xids[index].items() if at >= now - _KEPT)
+        xids = sorted(xid for xid, at in self._xids[index].items() if at >= now - _HISTORY_SECONDS)
         return {**found, "temperature": min(self._heat[index]), "xids": xids}
 
 
-class Sensors:
+class NodeSensors:
     """All of a node. Whatever hangs, it holds at most one of the agent's threads."""
 
-    def __init__(self, limit: timedelta = _READ) -> None:
-        self.driver = Driver()
+    def __init__(self, limit: timedelta = _SENSOR_TIMEOUT) -> None:
+        self.driver = NvmlProcess()
         self.limit = limit
-        self._history = History()
+        self._history = SensorHistory()
         self._nic_names: set[str] = set()
         self._lock = threading.Lock()
 
@@ -167,10 +167,10 @@ class Sensors:
             found["gpus"] = [self._history.gpu(gpu, now, window) for gpu in answer["gpus"]]
 
 
-_SENSORS = Sensors()
+_SENSORS = NodeSensors()
 
 
 def readings(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """The fields of `Readings` for `sensors` (nic, gpu) over the last `window` seconds. Listens for Xids
-    during the next `stay` seconds."""
+    """The fields of `SensorReadings` for `sensors` (nic, gpu) over the last `window` seconds. Listens for
+    Xids during the next `stay` seconds."""
     return _SENSORS.read(question["sensors"], float(question["window"]), float(question["stay"]))

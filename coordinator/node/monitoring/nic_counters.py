@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.native import tool
 _PORT_ERRORS = ("symbol_error", "port_rcv_errors", "link_error_recovery", "local_link_integrity_errors")
 
 
-class Counters(NamedTuple):
+class NicCounters(NamedTuple):
     name: str
     up: bool
     losses: int
@@ -23,7 +23,7 @@ class Counters(NamedTuple):
     errors: int
 
 
-def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[Counters]:
+def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCounters]:
     """Interfaces with an address, and the physical ports of bonds and bridges. Bridges themselves are left
     out: their carrier comes and goes with containers.
 
@@ -43,14 +43,14 @@ def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[Count
         used = used or (link["ifname"] in before and not up)
         if used and "UP" in link["flags"] and (stats := link.get("stats64")):
             losses = (stats["tx"].get("carrier_changes", 0) + (not up)) // 2
-            yield Counters(link["ifname"], up, losses, stats["rx"]["errors"] + stats["tx"]["errors"])
+            yield NicCounters(link["ifname"], up, losses, stats["rx"]["errors"] + stats["tx"]["errors"])
 
 
-def rdma_ports(folder: Path = Path("/sys/class/infiniband")) -> Iterator[Counters]:
+def rdma_ports(folder: Path = Path("/sys/class/infiniband")) -> Iterator[NicCounters]:
     """Named DEVICE:PORT. See Documentation/ABI/stable/sysfs-class-infiniband in Linux."""
     for port in sorted(folder.glob("*/ports/*")):
         with suppress(OSError):
-            yield Counters(
+            yield NicCounters(
                 f"{port.parents[1].name}:{port.name}",
                 "ACTIVE" in (port / "state").read_text(),
                 _counter(port, "link_downed"),

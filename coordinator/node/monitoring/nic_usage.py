@@ -43,8 +43,8 @@ def of_processes(root: int) -> list[dict[str, Any]]:
 
 def _stats(pid: int) -> dict[str, Any] | None:
     try:
-        answer = net_control.ask(pid, "stats")
-        return None if answer is None else dict(shaped(answer, _STATS))
+        answer = net_control.request(pid, "stats")
+        return None if answer is None else dict(checked_shape(answer, _STATS))
     except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
         return _silent(error.message)
     except ValueError:
@@ -55,15 +55,15 @@ def _silent(why: str) -> dict[str, Any]:
     return {"silent": why, "nics": [], "communicators": []}
 
 
-def shaped(value: Any, shape: Any) -> Any:
+def checked_shape(value: Any, shape: Any) -> Any:
     """The parts of a value that a shape names.
 
     :raises ValueError: one is missing or of another type. A missing flag is false: older plugins lack some.
     """
     if isinstance(shape, dict) and isinstance(value, dict):
-        return {key: shaped(value.get(key), inner) for key, inner in shape.items()}
+        return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
     if isinstance(shape, list) and isinstance(value, list):
-        return [shaped(item, shape[0]) for item in value]
+        return [checked_shape(item, shape[0]) for item in value]
     if shape is bool:
         return value is True
     if shape is str and isinstance(value, str):

@@ -6,7 +6,7 @@ import json
 import os
 import time
 
-from cw_snapshot.coordinator.node.monitoring.nic_usage import rank_of, shaped
+from cw_snapshot.coordinator.node.monitoring.nic_usage import checked_shape, rank_of
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.settings import Settings
@@ -58,9 +58,9 @@ def _ask(pid: int, seconds: float) -> Facts:
     found: Facts = {}
     for kind, shape in _REPLIES.items():
         try:
-            reply = plugin_control.ask(pid, f"waits {int(seconds * 1000)}", kind=kind)
+            reply = plugin_control.request(pid, f"waits {int(seconds * 1000)}", kind=kind)
         except plugin_control.PluginRefusedError:
             continue  # the net plugin of an older release
         if reply is not None:
-            found |= shaped(reply, shape)
+            found |= checked_shape(reply, shape)
     return found

@@ -11,21 +11,21 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
 from cw_snapshot.snapshot.cost import calibration
-from cw_snapshot.snapshot.cost.predict import Pace
+from cw_snapshot.snapshot.cost.predict import Calibration
 from cw_snapshot.snapshot.kernel import procfs
 
 _SCHEMA = "cw-snapshot/machine/1"
-_NAMES = tuple(field.name for field in fields(Pace))
+_NAMES = tuple(field.name for field in fields(Calibration))
 _FIRST_AGAIN_SECONDS, _LATER = 5.0, 4
 AGAIN_AFTER_SECONDS = 600.0
 """The longest time between two measurements; the first ones follow each other sooner."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Kept:
-    pace: Pace
+class _SavedCalibration:
+    pace: Calibration
     at: float
     """CLOCK_BOOTTIME of the last measurement."""
     count: int
@@ -37,13 +37,13 @@ class _Kept:
         return self.at + min(again, AGAIN_AFTER_SECONDS)
 
 
-def pace(state_dir: Path) -> Pace:
+def current_calibration(state_dir: Path) -> Calibration:
     """This machine's best speed. Assumed if it can't be measured or saved: a prediction must not fail a
     take."""
     path = state_dir / "machine.json"
     boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
     try:
-        known = _kept(read_json(path), boot)
+        known = _saved(read_json(path), boot)
     except StateDamagedError:
         known = None  # will be rewritten
     if known is not None and now < known.holds_until:
@@ -51,11 +51,11 @@ def pace(state_dir: Path) -> Pace:
     try:
         found = calibration.measure()
     except OSError:
-        return known.pace if known else replace(Pace(), cores=calibration.cores())
+        return known.pace if known else replace(Calibration(), cores=calibration.cores())
     if known is not None:
         found = best(known.pace, found)
     try:
-        make_private(state_dir)
+        make_private_dir(state_dir)
         count = known.count + 1 if known else 1
         document = {"schema": _SCHEMA, "boot": boot, "at": now, "count": count, "pace": asdict(found)}
         write_json(path, document)
@@ -64,7 +64,7 @@ def pace(state_dir: Path) -> Pace:
     return found
 
 
-def best(one: Pace, other: Pace) -> Pace:
+def best(one: Calibration, other: Calibration) -> Calibration:
     """The shorter time of each kind."""
     return replace(
         one,
@@ -74,13 +74,13 @@ def best(one: Pace, other: Pace) -> Pace:
     )
 
 
-def _kept(document: Any, boot: str) -> _Kept | None:
+def _saved(document: Any, boot: str) -> _SavedCalibration | None:
     """The pace that was measured since this boot, on as many cores as there are now."""
     try:
         if document["schema"] != _SCHEMA or document["boot"] != boot:
             return None
-        known = Pace(**{name: document["pace"][name] for name in _NAMES})
-        kept = _Kept(known, float(document["at"]), int(document["count"]))
+        known = Calibration(**{name: document["pace"][name] for name in _NAMES})
+        kept = _SavedCalibration(known, float(document["at"]), int(document["count"]))
     except (KeyError, TypeError, ValueError):
         return None
     return kept if known.cores == calibration.cores() else None

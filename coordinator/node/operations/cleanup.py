@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from cw_snapshot.snapshot.guard import JobHarmedError, recover, roots_of
+from cw_snapshot.snapshot.guard import JobHarmedError, repair_abandoned, roots_of
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 from cw_snapshot.snapshot.memory.shadows.keeper import find_shadows
@@ -46,7 +46,7 @@ def recover_dead_operations(root: int | None = None) -> None:
     for folder in abandoned_folders():
         roots = roots_of(folder)
         try:
-            recover(folder)
+            repair_abandoned(folder)
         except JobHarmedError as error:
             if root in roots:
                 raise
@@ -57,7 +57,8 @@ def recover_dead_operations(root: int | None = None) -> None:
 def find_leftovers() -> list[Leftover]:
     """Everything that dead takes and restores have left."""
     found = [
-        Leftover("work folder of a dead operation", str(f), partial(recover, f)) for f in abandoned_folders()
+        Leftover("work folder of a dead operation", str(f), partial(repair_abandoned, f))
+        for f in abandoned_folders()
     ]
     found += [
         Leftover("address translation of a moved job that has ended", str(f), partial(routes.remove, f))

@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since
-from cw_snapshot.storage.format.manifest import ZERO, Stream
+from cw_snapshot.storage.format.manifest import ZERO, ManifestStream
 from cw_snapshot.storage.pages import PAGE_SIZE
 
 _MIB = 1 << 20
@@ -38,7 +38,7 @@ class ContainerTooSmallError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def restored_bytes(streams: Iterable[Stream]) -> int:
+def restored_bytes(streams: Iterable[ManifestStream]) -> int:
     """The least memory that the restored tree is charged: its pages that are not zero, their page tables, and
     what criu reads from its images of pages, which are shared memory and the pages of families."""
     total = _OUR_BYTES
@@ -52,7 +52,7 @@ def restored_bytes(streams: Iterable[Stream]) -> int:
     return total
 
 
-class ContainerRoom:
+class ContainerLimits:
     """The limits around the placeholder with this pid, as they are before the restore."""
 
     def __init__(self, pid: int) -> None:
@@ -60,7 +60,7 @@ class ContainerRoom:
         *self._memory, self._machine = cgroups.memory_groups(self._folders)
         self._tasks = cgroups.pids_of([pid])
 
-    def check(self, streams: Mapping[str, Stream], metadata: Mapping[str, Any]) -> None:
+    def check(self, streams: Mapping[str, ManifestStream], metadata: Mapping[str, Any]) -> None:
         """:raises ContainerTooSmallError: the tree can't fit."""
         needed, swap = restored_bytes(streams.values()), cgroups.swap_left(self._folders)
         if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
@@ -71,7 +71,7 @@ class ContainerRoom:
             why = f"its restore needs at least {tasks} more tasks"
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
 
-    def cause(self) -> CwError | None:
+    def failure_cause(self) -> CwError | None:
         """Whether a limit explains why the restore has failed."""
         if killed := list(self._kills()):
             why = "it ran out of memory during the restore"

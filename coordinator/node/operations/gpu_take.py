@@ -6,36 +6,36 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from cw_snapshot.coordinator.node.operations.take import TakeWork
+from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.transport import Facts
-from cw_snapshot.snapshot.take.gpu_take import GpuNodeTake
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 
-class GpuTakeWork(TakeWork):
-    """A :class:`TakeWork` that moves GPU memory to the host before the usual phases.
+class GpuTakeParticipant(TakeParticipant):
+    """A :class:`TakeParticipant` that moves GPU memory to the host before the usual phases.
 
     The tree is paused from the lock onward, and its node waits for others that may have more to copy.
     """
 
-    _kind = GpuNodeTake
+    _kind = GpuTreeTake
     _told: Mapping[str, Any] = {}
     """What PLAN has found."""
 
-    def _work(self) -> dict[Phase, Callable[[], Facts]]:
+    def _handlers(self) -> dict[Phase, Callable[[], Facts]]:
         more = {
             Phase.PLAN: self._prepare,
             Phase.LOCK: self._lock,
             Phase.HOLD: self._hold,
             Phase.RELEASE: self._release,
         }
-        return {**super()._work(), **more}
+        return {**super()._handlers(), **more}
 
     @property
-    def _with_gpus(self) -> GpuNodeTake:
-        node = self._taking
-        assert isinstance(node, GpuNodeTake)
+    def _with_gpus(self) -> GpuTreeTake:
+        node = self._tree_take
+        assert isinstance(node, GpuTreeTake)
         return node
 
     def _prepare(self) -> Facts:

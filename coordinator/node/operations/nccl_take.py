@@ -7,31 +7,31 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 
-from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeWork
-from cw_snapshot.coordinator.node.operations.participant import Workplace
-from cw_snapshot.coordinator.node.operations.refusals import refusals_that_stand
+from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
+from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.nic_choice import NOT_YET, NicStep, NicsThenCut
-from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
-from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, NicStep, QuiesceRounds
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.network.nccl import bootstrap_paths
 from cw_snapshot.snapshot.network.nccl.control import (
     POLL_SECONDS,
     NcclFailedError,
     NcclRanks,
-    Status,
-    described,
+    NcclStatus,
+    describe_statuses,
     polls,
 )
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 
 
-class NoCutError(CwError):
+class NoQuiescePointError(CwError):
     """The ranks did not reach a common point in their NCCL calls. Nothing was destroyed; the job runs on.
 
     Fix: take again when all ranks train. One that evaluates or saves alone holds up the others.
@@ -75,11 +75,11 @@ class NcclLostError(CwError):
     exit_code = ExitCode.HARMED
 
 
-class NcclTakeWork(GpuTakeWork):
+class NcclTakeParticipant(GpuTakeParticipant):
     """Takes the communicators down before the GPU lock and brings them up afterwards, also after a failure.
     If we die, the ranks' lease runs out and they come up by themselves."""
 
-    def __init__(self, order: TakeOrder, place: Workplace) -> None:
+    def __init__(self, order: NodeTakeRequest, place: OperationContext) -> None:
         super().__init__(order, place)
         assert order.nccl is not None
         self._limit = self._up_limit = order.nccl
@@ -92,63 +92,67 @@ class NcclTakeWork(GpuTakeWork):
         self._cause: list[str] = []
         self._renewing = ExitStack()
 
-    def _work(self) -> dict[Phase, Callable[[], Facts]]:
-        return {**super()._work(), Phase.CUT: self._cut, Phase.DOWN: self._down, Phase.UP: self._up}
+    def _handlers(self) -> dict[Phase, Callable[[], Facts]]:
+        return {**super()._handlers(), Phase.CUT: self._quiesce, Phase.DOWN: self._down, Phase.UP: self._up}
 
     def _find_ranks(self) -> NcclRanks:
         return NcclRanks(member.pid for member in trees.find(self._root).living)
 
-    def _judge(self, findings: list[Finding]) -> list[Finding]:
-        return nccl_findings.before(findings, self._find_ranks().tell("status"))
+    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
+        return nccl_findings.before_teardown(findings, self._find_ranks().send("status"))
 
-    def _freeze(self) -> list[Status]:
+    def _freeze(self) -> list[NcclStatus]:
         self._ranks, self._marks = self._find_ranks(), {"frozen": time.monotonic()}
-        statuses = self._ranks.tell(f"freeze {_ms(self._lease)}")
-        self._keep_waiting()
+        statuses = self._ranks.send(f"freeze {_ms(self._lease)}")
+        self._keep_frozen()
         return statuses
 
-    def _keep_waiting(self) -> None:
+    def _keep_frozen(self) -> None:
         self._renewing.close()
-        self._renewing.enter_context(self._ranks.renewed(self._lease / 5))
+        self._renewing.enter_context(self._ranks.lease_renewed(self._lease / 5))
 
     def _choose_nics(self, confer: Callable[[Facts], Facts]) -> None:
         """While the job runs, because a NIC that is silent costs seconds."""
-        with bootstrap_paths.listening(self._find_ranks().tell("status")) as sites:
-            told = confer({**NOT_YET, "sites": [site.to_json() for site in sites]})
+        with bootstrap_paths.listening(self._find_ranks().send("status")) as sites:
+            told = confer({**BUSY_REPORT, "sites": [site.to_json() for site in sites]})
             while told["step"] == NicStep.PROBE:
                 patience = deadlines.nccl_probe(self._limit)
                 asked = zip(sites, told["values"], strict=True)
-                told = confer({"reached": [site.reached(targets, patience) for site, targets in asked]})
+                told = confer(
+                    {"reached": [site.reachable_nics(targets, patience) for site, targets in asked]}
+                )
         if told["step"] == NicStep.REFUSE and not (self._order.stop and self._order.force):
             raise NcclUnreachableError(evidence=told["why"])
         if told["step"] == NicStep.BIND:
             for site, nic in zip(sites, told["values"], strict=True):
                 site.bind(nic)
-            self._taking.notes += nccl_findings.about_nics(told.get("avoided", ()), told.get("unchecked", ()))
+            self._tree_take.notes += nccl_findings.check_nics(
+                told.get("avoided", ()), told.get("unchecked", ())
+            )
 
-    def _cut(self) -> Facts:
-        alone = NicsThenCut(Cut(*deadlines.cut_tries(self._limit)))
+    def _quiesce(self) -> Facts:
+        alone = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(self._limit)))
         confer = self._place.confer or (lambda report: alone({"": report}, time.monotonic())[""])
         self._choose_nics(confer)
         statuses = self._freeze()
         while True:
             _expect(statuses, "frozen")
             told = confer({"statuses": [{**status, "settings": {}} for status in statuses]})
-            match Step(told["step"]):
-                case Step.FAIL:
-                    raise NoCutError(evidence=told["why"])
-                case Step.RETRY:
-                    self._ranks.tell("thaw")
-                    time.sleep(deadlines.THAWED.total_seconds())
+            match QuiesceStep(told["step"]):
+                case QuiesceStep.FAIL:
+                    raise NoQuiescePointError(evidence=told["why"])
+                case QuiesceStep.RETRY:
+                    self._ranks.send("thaw")
+                    time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
                     statuses = self._freeze()
-                case Step.ARM:
+                case QuiesceStep.ARM:
                     break
                 case step:
-                    self._ranks.tell(step, told["values"])
+                    self._ranks.send(step, told["values"])
                     time.sleep(POLL_SECONDS)
-                    statuses = self._ranks.tell("status")
-        self._up_limit = deadlines.nccl_up(self._limit, self._taking.gpu_bytes)
-        _expect(self._ranks.tell(f"arm {_ms(self._up_limit)}", told["values"]), "armed")
+                    statuses = self._ranks.send("status")
+        self._up_limit = deadlines.nccl_up(self._limit, self._tree_take.gpu_bytes)
+        _expect(self._ranks.send(f"arm {_ms(self._up_limit)}", told["values"]), "armed")
         self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         self._marks["cut"] = self.stopped_since
         return {}
@@ -156,38 +160,38 @@ class NcclTakeWork(GpuTakeWork):
     def _down(self) -> Facts:
         self._destroying = True
         for _ in polls(self._limit):
-            statuses = self._ranks.tell("down")
+            statuses = self._ranks.send("down")
             if all(status["state"] != "going-down" for status in statuses):
                 break
         _expect(statuses, "down")
         if late := set(self._find_ranks().pids) - set(self._ranks.pids):
             raise NcclFailedError(pid=min(late), why="it made its first communicator during the take")
         if statuses:
-            self._prove_down()
+            self._verify_down()
         self._marks["down"] = time.monotonic()
         return {}
 
-    def _prove_down(self) -> None:
+    def _verify_down(self) -> None:
         for _ in range(3):  # threads take a moment to exit
             time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
-            found = nccl_findings.left(trees.find(self._root))
-            if not (bad := refusals_that_stand(found, force=self._order.force)):
+            found = nccl_findings.after_teardown(trees.find(self._root))
+            if not (bad := remaining_refusals(found, force=self._order.force)):
                 return
-        raise NcclRefusedError(evidence=[str(finding) for finding in together(bad)])
+        raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
 
     def _lock(self) -> Facts:
-        _expect(self._ranks.tell("renew"), "down")
+        _expect(self._ranks.send("renew"), "down")
         self._marks["locking"] = time.monotonic()
         return super()._lock()
 
     def _hold(self) -> Facts:
         self._renewing.close()  # a held rank's lease stands still, and criu can't dump a waiting caller
-        _expect(self._ranks.tell("renew"), "down")
+        _expect(self._ranks.send("renew"), "down")
         return super()._hold()
 
     def _skeleton(self) -> Facts:
         # A snapshot that lacks a rank could never be restored, yet it would be the latest.
-        if gone := set(self._ranks.pids) - {member.pid for member in self._taking.tree.living}:
+        if gone := set(self._ranks.pids) - {member.pid for member in self._tree_take.tree.living}:
             raise NcclFailedError(pid=min(gone), why="it has exited")
         return super()._skeleton()
 
@@ -204,21 +208,21 @@ class NcclTakeWork(GpuTakeWork):
             times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
             report.pause_seconds = round(times["went"], 6)
         report.times = {name: round(at, 6) for name, at in times.items()}
-        return {"times": report.times, "notes": list(map(str, self._taking.notes))}
+        return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
 
     def _resume(self) -> None:
         """A loss is raised at the end, because the snapshot may still become durable."""
         others_may_be_down = self._place.confer is not None and "cut" in self._marks and not self.aborted
         if not (self._destroying or others_may_be_down):
-            self._ranks.tell_each("thaw")
-        left = self._ranks.up(deadlines.nccl_resumed(self._up_limit))
+            self._ranks.try_send("thaw")
+        left = self._ranks.resume(deadlines.nccl_resumed(self._up_limit))
         if any(status["state"] == "lost" for status in left):
-            self._keep_waiting()  # a job that learns of the loss exits, and takes its shadows along
-            self._lost = NcclLostError(job=self._order.job, evidence=described(left))
+            self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
+            self._lost = NcclLostError(job=self._order.job, evidence=describe_statuses(left))
         elif left:
             what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
-            self._taking.notes.append(
-                Finding("nccl-waits", Severity.WARNING, what, "; ".join(described(left)), fix)
+            self._tree_take.notes.append(
+                Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(left)), fix)
             )
         self._ranks = NcclRanks(())
 
@@ -247,7 +251,7 @@ class NcclTakeWork(GpuTakeWork):
         if self._place.confer is None:
             self._conclude()
 
-    def rejoin(self) -> None:
+    def finish_undo(self) -> None:
         self._conclude()
 
     def explain(self, error: BaseException) -> BaseException:
@@ -258,7 +262,7 @@ def _ms(time_: timedelta) -> int:
     return round(time_.total_seconds() * 1000)
 
 
-def _expect(statuses: list[Status], state: str) -> None:
+def _expect(statuses: list[NcclStatus], state: str) -> None:
     for status in statuses:
         if status["refusals"]:
             raise NcclFailedError(pid=status["pid"], why=f"it uses {str(status['refusals'][0])[:100]}")

@@ -19,11 +19,11 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.cache.write_backend import WriteBehind
+    from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
 
 
 @dataclass(frozen=True, slots=True)
-class Workplace:
+class OperationContext:
     """What a work needs around it, in a worker and in the command alike."""
 
     settings: Settings
@@ -41,7 +41,7 @@ class Workplace:
     begun: float = field(default_factory=time.monotonic)
     confer: Callable[[Facts], Facts] | None = None
     """One round with all other members; raises if no reply will come. None if there is no agent."""
-    behind: Callable[[], WriteBehind] | None = None
+    behind: Callable[[], WriteBehindBackend] | None = None
     """For a take into the cache: the backend of `repository`."""
     source_bytes: Mapping[str, int] | None = None
     """For a restore from caches: what `repository` has read so far, by source."""
@@ -56,7 +56,7 @@ class Workplace:
             self.op.keep_log(log, error)
 
 
-class Work(ABC):
+class Participant(ABC):
     """`do` for each phase in order, then `finish`; or `undo` at any point."""
 
     stopped_since: float | None = None
@@ -67,7 +67,7 @@ class Work(ABC):
     """The coordinator has said ABORT, so this member has heard every phase that any other has."""
 
     @abstractmethod
-    def do(self, phase: Phase) -> Facts:
+    def run_phase(self, phase: Phase) -> Facts:
         """Do one phase."""
 
     @abstractmethod
@@ -78,11 +78,11 @@ class Work(ABC):
     def undo(self, error: BaseException | None = None) -> None:
         """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""
 
-    def rejoin(self) -> None:  # noqa: B027
+    def finish_undo(self) -> None:  # noqa: B027
         """Under an agent: the rest of :meth:`undo`, which waits for other members. It follows this member's
         vote, or they would not know. Raises if the job was harmed."""
 
-    def hear(self, facts: Facts) -> None:  # noqa: B027
+    def receive_input(self, facts: Facts) -> None:  # noqa: B027
         """Take note of what other members have reported, before the phase that needs it."""
 
     def interrupt(self, why: str) -> None:  # noqa: B027

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import Finding, refusals, together
+from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _NEVER_FORCED = {
     *("own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"),
@@ -13,7 +13,7 @@ _NEVER_FORCED = {
 programs as root, make a snapshot that can't be restored, or wait for tasks that can't run."""
 
 
-class MoveRefusedError(CwError):
+class MigrationRefusedError(CwError):
     """The job can't be moved; it keeps running where it is.
 
     Fix: see each finding. What can't move alive may still be stopped with `take --stop` and restored.
@@ -23,9 +23,9 @@ class MoveRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
     def __init__(self, findings: list[Finding]) -> None:
-        super().__init__(evidence=[str(finding) for finding in together(findings)])
+        super().__init__(evidence=[str(finding) for finding in merge_similar(findings)])
 
 
-def refusals_that_stand(findings: list[Finding], *, force: bool) -> list[Finding]:
+def remaining_refusals(findings: list[Finding], *, force: bool) -> list[Finding]:
     """The refusals that `--force` does not override: all without it."""
     return [f for f in refusals(findings) if not force or f.code in _NEVER_FORCED]

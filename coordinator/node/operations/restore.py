@@ -13,14 +13,14 @@ from typing import Any
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.node.jobs import start_checks
-from cw_snapshot.coordinator.node.lease_guard_start import Guarding
+from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
-from cw_snapshot.coordinator.node.operations.container_limits import ContainerRoom
-from cw_snapshot.coordinator.node.operations.participant import Work, Workplace
+from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
+from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.deadlines import JobSize
-from cw_snapshot.coordinator.protocol.node_requests import RestoreOrder
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
@@ -30,28 +30,28 @@ from cw_snapshot.coordinator.records.jobs.local import (
     new_record,
 )
 from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, container_log, process_key
-from cw_snapshot.coordinator.records.jobs.termination import wait_for_remains
-from cw_snapshot.coordinator.slurm_allocation import allocation_end, labels_here, step_daemon
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_processes
+from cw_snapshot.coordinator.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
+from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.containers.mount_checks import UNUSED
+from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.rules import Act
+from cw_snapshot.snapshot.files.restore.rules import FileAction
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
 from cw_snapshot.snapshot.metadata.privileges import uids_of
 from cw_snapshot.snapshot.network.addresses import AddressMap
-from cw_snapshot.snapshot.network.nccl.control import NcclFailedError, NcclRanks, described
+from cw_snapshot.snapshot.network.nccl.control import NcclFailedError, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.restore.tree_restore import NodeRestore
-from cw_snapshot.snapshot.restore.user_restore import restorer_for
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.snapshot.tcp import resets
-from cw_snapshot.snapshot.tuning.inherited import PLAIN
-from cw_snapshot.storage.read.prefetch import HeadStart
+from cw_snapshot.snapshot.tuning.inherited import DEFAULT_SETTINGS
+from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
 _MEMORY_PARTS = 4
@@ -78,18 +78,18 @@ class NcclNotRestoredError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class RestoreWork(Work):
+class RestoreParticipant(Participant):
     """Until COMPLETE, the tree dies with this process."""
 
-    def __init__(self, order: RestoreOrder, place: Workplace) -> None:
+    def __init__(self, order: NodeRestoreRequest, place: OperationContext) -> None:
         self._order = order
         self._place = place
         self._store = place.store
         self._settings = place.settings
         self._record = order.record
-        self._node: NodeRestore | None = None
+        self._node: TreeRestore | None = None
         self._reader: TreeReader | None = None
-        self._head_start: HeadStart | None = None
+        self._head_start: Prefetcher | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
         self._log = Path()
@@ -97,16 +97,16 @@ class RestoreWork(Work):
         self._translated = False
         self._heard: Facts = {}
         self._start_findings: list[dict[str, Any]] = []
-        self._guarding: Guarding | None = None
+        self._guarding: LeaseGuardProcess | None = None
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
-        self._room = ContainerRoom(order.into.pid) if order.into else None
+        self._room = ContainerLimits(order.into.pid) if order.into else None
         self.pause_limit = place.settings.pause_limit.total_seconds()
 
-    def hear(self, facts: Facts) -> None:
+    def receive_input(self, facts: Facts) -> None:
         self._heard |= facts
 
-    def do(self, phase: Phase) -> Facts:
+    def run_phase(self, phase: Phase) -> Facts:
         if phase not in (Phase.GO, Phase.COMPLETE) and not self._order.plan_only:
             self._place.stage(phase.value)
         work: dict[Phase, Callable[[], Facts]] = {
@@ -120,12 +120,12 @@ class RestoreWork(Work):
         try:
             return work[phase]()
         except (CwError, OSError) as error:
-            if self._room and (cause := self._room.cause()):
+            if self._room and (cause := self._room.failure_cause()):
                 raise cause from error
             raise
 
     @property
-    def _restoring(self) -> tuple[NodeRestore, TreeReader]:
+    def _restoring(self) -> tuple[TreeRestore, TreeReader]:
         assert self._node is not None and self._reader is not None, "PLAN comes first"
         return self._node, self._reader
 
@@ -137,20 +137,22 @@ class RestoreWork(Work):
             status = self._store.folder(order.job) / str(order.incarnation) / "status.json"
         else:
             recover_dead_operations()
-            wait_for_remains(self._store, order.job)
+            wait_for_remaining_processes(self._store, order.job)
             _, own = self._store.next_incarnation(order.job, order.incarnation)
             log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
             log = container_log(own) if order.into else log
             self._own = own
         self._log = log
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
-        around = caller_context.surroundings
+        around = caller_context.current
         groups = (around.gid, *around.groups) if around else ()
-        node = restorer_for(caller_context.ordinary_user(), reader.metadata, groups)(
+        node = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
             name=self._place.name,
-            limits=deadlines.restore_limits(JobSize(len(reader.metadata["processes"]), 0, connections)),
+            limits=deadlines.restore_limits(
+                DeadlineInputs(len(reader.metadata["processes"]), 0, connections)
+            ),
             log=log,
             status=status,
             log_level=self._settings.criu_log_level,
@@ -162,15 +164,15 @@ class RestoreWork(Work):
             trust=order.trust or start_checks.is_trusted_with_root(order, self._settings),
             number=order.tree,
             caller=around.pid if around else 0,
-            inherited=around.inherited if around else PLAIN if caller_context.caller else None,
+            inherited=around.inherited if around else DEFAULT_SETTINGS if caller_context.identity else None,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader
         if not order.plan_only and self._settings.threads > 1:
-            self._decode_early(reader)
+            self._start_prefetch(reader)
         findings, decisions = node.plan(order.files, order.redirect_to)
-        volumes = [one for one in findings if one.code == UNUSED]
-        findings = [one for one in findings if one.code != UNUSED]
+        volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
+        findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
         self._start_findings = start_checks.of_restore(order, reader.metadata, self._settings, volumes)
         if self._room:
             self._room.check(reader.streams, reader.metadata)
@@ -180,13 +182,13 @@ class RestoreWork(Work):
             "uids": uids_of(reader.metadata),
             "findings": [finding.to_json() for finding in findings],
             "start_findings": self._start_findings,
-            "files": [d.to_json() for d in decisions if d.act is not Act.USE],
+            "files": [d.to_json() for d in decisions if d.act is not FileAction.USE],
         }
 
-    def _decode_early(self, reader: TreeReader) -> None:
+    def _start_prefetch(self, reader: TreeReader) -> None:
         """Everything before PAGES mostly keeps one core busy; the others can decode meanwhile."""
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
-        self._head_start = reader.head_start(
+        self._head_start = reader.prefetch(
             [name for name in reader.streams if name.startswith("pages/")],
             threads=self._settings.threads - 1,
             memory=min(room, self._settings.limit_memory or room),
@@ -194,15 +196,15 @@ class RestoreWork(Work):
 
     def _fetch(self) -> Facts:
         node, reader = self._restoring
-        make_private(self._log.parent)
+        make_private_dir(self._log.parent)
         sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
         families = {name: sizes.pop(name) for name in list(sizes) if is_worth_staging(name, sizes[name])}
-        reader.pour(node.image_sinks(sizes), threads=self._settings.threads)
+        reader.restore_pages(node.image_sinks(sizes), threads=self._settings.threads)
 
         def pour(record: FileRecord, target: int) -> None:
             sink = FileSink(target, sizes[record.carried])
             try:
-                reader.pour({record.carried: sink}, threads=self._settings.threads)
+                reader.restore_pages({record.carried: sink}, threads=self._settings.threads)
             finally:
                 sink.close()
 
@@ -210,7 +212,7 @@ class RestoreWork(Work):
         if families:
             alone = self._head_start.paused() if self._head_start else nullcontext()
             with node.family_sinks(families) as sinks, alone:
-                reader.pour(sinks, threads=self._settings.threads)
+                reader.restore_pages(sinks, threads=self._settings.threads)
         return {}
 
     def _skeleton(self) -> Facts:
@@ -218,11 +220,13 @@ class RestoreWork(Work):
         node.skeleton()
         alone = self._place.confer is None
         node.reset(
-            resets.outside([reader.metadata["sockets"]])[0] if alone else self._record.get("outside", ())
+            resets.external_connections([reader.metadata["sockets"]])[0]
+            if alone
+            else self._record.get("outside", ())
         )
         if "lease" in self._heard:
             assert node.launched is not None
-            self._guarding = Guarding(
+            self._guarding = LeaseGuardProcess(
                 self._heard, self._store, self._order.tree, node.launched.init, self._log
             )
         self.stopped_since = time.monotonic()
@@ -238,7 +242,7 @@ class RestoreWork(Work):
             poured = total
             self._place.progress(done, total)
 
-        reader.pour(
+        reader.restore_pages(
             node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._head_start
         )
         node.fill()
@@ -292,7 +296,9 @@ class RestoreWork(Work):
             )
         elif self._order.addresses is None:  # in a cluster, the lead's record names the allocation
             record = replace(
-                record, labels=labels_here(record.labels, os.environ), ends=allocation_end(os.environ)
+                record,
+                labels=with_allocation_labels(record.labels, os.environ),
+                ends=allocation_end(os.environ),
             )
         self._store.save(record)
         self._saved = record
@@ -327,10 +333,12 @@ class RestoreWork(Work):
                     raise NcclNotRestoredError(
                         evidence=["pid {pid}: {why}".format(**error.fields)]
                     ) from error
-            left = ranks.up(deadlines.GPU)  # they keep the time limit of their take
+            left = ranks.resume(deadlines.GPU)  # they keep the time limit of their take
             if any(status["state"] != "gone" for status in left):
-                raise NcclNotRestoredError(evidence=described(left))
-            self._restoring[0].notes += [f"NCCL was not confirmed: {line}" for line in described(left)]
+                raise NcclNotRestoredError(evidence=describe_statuses(left))
+            self._restoring[0].notes += [
+                f"NCCL was not confirmed: {line}" for line in describe_statuses(left)
+            ]
 
     def finish(self, *, durable: bool) -> None:
         """After the last phase there is nothing more to do."""

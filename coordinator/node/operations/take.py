@@ -7,23 +7,28 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
-from cw_snapshot.coordinator.node.operations.participant import Work, Workplace
-from cw_snapshot.coordinator.node.operations.refusals import refusals_that_stand
+from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.operations.take_errors import (
     JobEndedError,
     SnapshotLostError,
     TakeAbortedError,
     refuse_if_too_long,
 )
-from cw_snapshot.coordinator.node.operations.take_predictor import Expectation
-from cw_snapshot.coordinator.node.operations.take_report import TreeReport
-from cw_snapshot.coordinator.node.operations.upload import Storing, about_room, tree_writer, usual_memory
+from cw_snapshot.coordinator.node.operations.take_predictor import TakePredictor
+from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
+from cw_snapshot.coordinator.node.operations.upload import (
+    TreeUpload,
+    default_memory,
+    store_space_findings,
+    tree_writer,
+)
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.deadlines import JobSize
-from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.protocol.transport import Facts
-from cw_snapshot.coordinator.records.jobs.standbys import note_saved
+from cw_snapshot.coordinator.records.jobs.standbys import mark_saved
 from cw_snapshot.coordinator.records.jobs.termination import kill_root, killed_on_purpose
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
@@ -38,17 +43,17 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
-from cw_snapshot.snapshot.take.tree_take import NodeTake
-from cw_snapshot.snapshot.tcp.in_transit import Unheld
+from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 from cw_snapshot.storage.write.writer import TreeWriter
 
 
-class TakeWork(Work):
+class TakeParticipant(Participant):
     """:raises CwError: the job does not run here."""
 
-    _kind = NodeTake
+    _kind = TreeTake
 
-    def __init__(self, order: TakeOrder, place: Workplace) -> None:
+    def __init__(self, order: NodeTakeRequest, place: OperationContext) -> None:
         self._order = order
         self._place = place
         self._settings = place.settings
@@ -56,23 +61,23 @@ class TakeWork(Work):
         self._root = self._record.root_pid if self._record else order.root
         self._root_start = 0
         """With the pid, it shows whether the job has ended."""
-        self._node: NodeTake | None = None
+        self._node: TreeTake | None = None
         self._writer: TreeWriter | None = None
-        self._storing: Storing | None = None
+        self._storing: TreeUpload | None = None
         self._budget: ShadowBudget | None = None
         self._pause_end = 0.0
         self._stored_in_pause = 0.0
         """Seconds."""
         self._criu_died = False
         self.pause_limit = place.settings.pause_limit.total_seconds()
-        self._unheld: list[Unheld] = []
+        self._unheld: list[InTransitEnd] = []
         """Ends of connections that other trees' dumps have left out."""
-        self.report = TreeReport(order.job)
+        self.report = TreeTakeReport(order.job)
 
-    def do(self, phase: Phase) -> Facts:
-        return self._plan() if self._order.plan_only else self._work()[phase]()
+    def run_phase(self, phase: Phase) -> Facts:
+        return self._plan() if self._order.plan_only else self._handlers()[phase]()
 
-    def _work(self) -> dict[Phase, Callable[[], Facts]]:
+    def _handlers(self) -> dict[Phase, Callable[[], Facts]]:
         return {
             Phase.OPEN: self._open,
             Phase.STOP: self._stop_tree,
@@ -84,20 +89,20 @@ class TakeWork(Work):
         }
 
     @property
-    def _taking(self) -> NodeTake:
+    def _tree_take(self) -> TreeTake:
         assert self._node is not None, "OPEN comes first"
         return self._node
 
     # -- before the pause ---------------------------------------------------------------
 
-    def _inspect(self, expectation: Expectation) -> tuple[NodeTake, Prediction]:
+    def _inspect(self, expectation: TakePredictor) -> tuple[TreeTake, Prediction]:
         """Run preflight on the tree as it is now, and predict its take. Nothing is stopped."""
         begun, order, report = time.monotonic(), self._order, self.report
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
         facts = tree_size.read(tree, self._settings.library_copies)
         limits = deadlines.take_limits(
-            JobSize(facts.processes, facts.private_bytes, facts.connections),
+            DeadlineInputs(facts.processes, facts.private_bytes, facts.connections),
             self._settings.pause_limit,
             stop=order.stop,
             gpu_seconds_per_byte=expectation.rates.gpu_seconds_per_byte,
@@ -114,7 +119,7 @@ class TakeWork(Work):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
-        findings = self._judge(node.preflight(facts))
+        findings = self._filter_findings(node.preflight(facts))
         if self._settings.trusts(node.container):
             findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
         findings = [one for one in findings if order.plan_only or one.severity is not Severity.OK]
@@ -122,27 +127,30 @@ class TakeWork(Work):
         facts = replace(
             facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
         )
-        self._budget = ShadowBudget(tree, facts, self._settings.limit_memory or usual_memory())
+        self._budget = ShadowBudget(tree, facts, self._settings.limit_memory or default_memory())
         findings += self._budget.findings(goes_on=not order.stop)
         facts = replace(facts, read_in_pause_bytes=0 if order.stop else self._budget.read_in_pause_bytes)
-        predicted = expectation.of(facts, spent)
-        report.findings, report.predicted = findings + about_room(self._settings, predicted), predicted
+        predicted = expectation.predict(facts, spent)
+        report.findings, report.predicted = (
+            findings + store_space_findings(self._settings, predicted),
+            predicted,
+        )
         report.processes = len(tree.living)
         report.preflight_seconds = time.monotonic() - begun
-        if not order.plan_only and (bad := refusals_that_stand(report.findings, force=order.force)):
+        if not order.plan_only and (bad := remaining_refusals(report.findings, force=order.force)):
             raise PreflightRefusedError(bad)
         return node, predicted
 
-    def _judge(self, findings: list[Finding]) -> list[Finding]:
+    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
         """The findings that count for this kind of take."""
         return findings
 
     def _plan(self) -> Facts:
-        expectation = Expectation(self._order.job, self._settings)
+        expectation = TakePredictor(self._order.job, self._settings)
         node, predicted = self._inspect(expectation)
         leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
-        if not (leased or refusals_that_stand(self.report.findings, force=True)):
-            self.report.findings += restorability.foreseen(
+        if not (leased or remaining_refusals(self.report.findings, force=True)):
+            self.report.findings += restorability.predicted_findings(
                 node.tree, goes_on=not self._order.stop, carry_size=self._settings.carry_size
             )
         if self._order.collapse:
@@ -161,7 +169,7 @@ class TakeWork(Work):
             lambda stats: place.progress(stats.seen_bytes, self._storing.total if self._storing else 0),
             owner_of(self._record) if self._record else ROOT,
         )
-        expectation, evidence = Expectation(self._order.job, self._settings), []
+        expectation, evidence = TakePredictor(self._order.job, self._settings), []
         node, predicted = self._inspect(expectation)
         if self._order.collapse:
             place.stage("collapse")
@@ -172,7 +180,7 @@ class TakeWork(Work):
         if not self._order.stop:
             refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
         self._node = node
-        self._storing = Storing(node, self._writer, self._settings.threads, self._order.tree)
+        self._storing = TreeUpload(node, self._writer, self._settings.threads, self._order.tree)
         container = node.container
         place.stage("pause")
         return {
@@ -185,7 +193,7 @@ class TakeWork(Work):
                 "pid": self._root,
                 "starttime": self._root_start,
                 "boot": procfs.boot_id(),
-                "space": procfs.our_space(),
+                "space": procfs.own_pid_namespace(),
             },
         }
 
@@ -194,25 +202,25 @@ class TakeWork(Work):
 
     def _open(self) -> Facts:
         facts = self._preflight()
-        self._taking.open()
+        self._tree_take.open()
         return facts
 
     # -- the pause ----------------------------------------------------------------------
 
     def _stop_tree(self) -> Facts:
-        self._taking.stop()
-        self.stopped_since = self._taking.times.begin
+        self._tree_take.stop()
+        self.stopped_since = self._tree_take.times.begin
         return {}
 
     def _skeleton(self) -> Facts:
-        self._taking.skeleton()
-        return self._taking.drain.facts
+        self._tree_take.skeleton()
+        return self._tree_take.drain.facts
 
-    def hear(self, facts: Facts) -> None:
-        self._unheld = [Unheld(*one) for one in facts.get("unheld", ())]
+    def receive_input(self, facts: Facts) -> None:
+        self._unheld = [InTransitEnd(*one) for one in facts.get("unheld", ())]
 
     def _shadow(self) -> Facts:
-        node, budget = self._taking, self._budget
+        node, budget = self._tree_take, self._budget
         node.drain.refuse_awaited(self._unheld)
         node.shadow()
         if budget is not None and not self._order.stop and not budget.fits_whole(node.tree):
@@ -222,11 +230,13 @@ class TakeWork(Work):
     def _store_in_pause(self, budget: ShadowBudget) -> None:
         """Part of SHADOW, so the other nodes wait, and every deadline of the pause applies."""
         assert self._storing is not None
-        node, begun = self._taking, time.monotonic()
+        node, begun = self._tree_take, time.monotonic()
         if not self._why_longer():
             node.notes.append(GROWN)
         try:
-            self._storing.until_it_fits(budget, node.times.begin + self._settings.pause_limit.total_seconds())
+            self._storing.store_until_shadows_fit(
+                budget, node.times.begin + self._settings.pause_limit.total_seconds()
+            )
         except CwError as error:
             error.evidence += self._why_longer()
             raise
@@ -235,11 +245,11 @@ class TakeWork(Work):
 
     def _go(self) -> Facts:
         if not self._order.stop:
-            self._taking.go()
+            self._tree_take.go()
         return self._pause_over()
 
     def _pause_over(self) -> Facts:
-        node = self._taking
+        node = self._tree_take
         self.stopped_since, self._pause_end = None, time.monotonic()
         self.report.pause_seconds = None if self._order.stop else round(node.times.went, 6)
         self.report.times = node.times.to_json()
@@ -248,7 +258,7 @@ class TakeWork(Work):
     # -- after the pause ----------------------------------------------------------------
 
     def _pages(self) -> Facts:
-        node, writer, report = self._taking, self._writer, self.report
+        node, writer, report = self._tree_take, self._writer, self.report
         assert writer is not None and self._storing is not None
         report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
         self._place.stage("pages")
@@ -286,13 +296,13 @@ class TakeWork(Work):
         if self._order.plan_only:
             return
         self._note_time()
-        node = self._taking
+        node = self._tree_take
         if self._order.stop and not durable:
             node.abort()
         else:
             if self._order.stop:
                 if self._record is not None:
-                    note_saved(self._record)
+                    mark_saved(self._record)
                     kill_root(self._record)
                 node.kill()
                 self.report.stopped_job = True

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.cost.predict import Prediction
-from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, together
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, merge_similar
 
 
 class SnapshotLostError(CwError):
@@ -50,9 +50,9 @@ class NotEndedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def obstacles(findings: Iterable[Finding]) -> list[str]:
+def restore_obstacles(findings: Iterable[Finding]) -> list[str]:
     """The findings of a take for which `--stop` must leave the job alive."""
-    return [str(finding) for finding in together(findings) if finding.code == NOT_RESTORABLE]
+    return [str(finding) for finding in merge_similar(findings) if finding.code == NOT_RESTORABLE]
 
 
 class PauseTooLongError(CwError):

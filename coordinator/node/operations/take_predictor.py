@@ -6,14 +6,14 @@ from collections import Counter
 from dataclasses import replace
 
 from cw_snapshot.coordinator.node.operations import calibration
-from cw_snapshot.coordinator.node.operations.take_report import Collapsing
+from cw_snapshot.coordinator.node.operations.take_report import CollapseReport
 from cw_snapshot.coordinator.open_repository import repository_name
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.operations.take_history import past_takes, rates
+from cw_snapshot.coordinator.records.operations.take_history import past_takes, predict_rates
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.cost import collapse, tree_size
-from cw_snapshot.snapshot.cost.collapse import Candidate
-from cw_snapshot.snapshot.cost.predict import JobFacts, Prediction, Rates, predict
+from cw_snapshot.snapshot.cost.collapse import CollapseCandidate
+from cw_snapshot.snapshot.cost.predict import MeasuredRates, Prediction, TreeSize, predict
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.tree import Tree
 
@@ -21,36 +21,36 @@ _HEADROOM_PARTS = 4
 """A collapse may use 1/N of the available memory, because the shadows need some too."""
 
 
-class Expectation:
+class TakePredictor:
     """Predicts takes of one job; pace and history are looked up once."""
 
     def __init__(self, job: str, settings: Settings) -> None:
-        self._pace = calibration.pace(settings.state_dir)
-        self.rates: Rates = rates(
+        self._pace = calibration.current_calibration(settings.state_dir)
+        self.rates: MeasuredRates = predict_rates(
             list(past_takes(settings.state_dir)), job, repository_name(settings), settings.threads
         )
 
-    def of(self, facts: JobFacts, spent_seconds: float = 0.0) -> Prediction:
+    def predict(self, facts: TreeSize, spent_seconds: float = 0.0) -> Prediction:
         """What a take of such a job would cost.
 
         :param spent_seconds: time already spent on the take.
         """
         return predict(facts, self._pace, self.rates, spent_seconds)
 
-    def after_collapse(self, now: Prediction, candidates: list[Candidate]) -> Prediction:
+    def after_collapse(self, now: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
         """What a take would cost if all these were huge pages."""
-        return self.of(collapsed(now.facts, candidates))
+        return self.predict(collapsed(now.facts, candidates))
 
-    def planned_collapse(self, tree: Tree, now: Prediction) -> Collapsing:
+    def planned_collapse(self, tree: Tree, now: Prediction) -> CollapseReport:
         """The most that `--collapse` could gain. The job may forbid huge pages."""
         candidates = collapse.find(tree)
-        return Collapsing(
+        return CollapseReport(
             collapse.planned(candidates),
             now.pause_seconds,
             self.after_collapse(now, candidates).pause_seconds,
         )
 
-    def collapse(self, tree: Tree, before: Prediction) -> Collapsing:
+    def collapse(self, tree: Tree, before: Prediction) -> CollapseReport:
         """Collapse the running job's small pages into huge pages, then predict again."""
         candidates = collapse.find(tree)
         left = min(group.headroom for group in cgroups.memory_of(m.pid for m in tree.living))
@@ -61,10 +61,10 @@ class Expectation:
         )
         # Keep the earlier CPU load, so the report shows only the gain from huge pages.
         after = replace(tree_size.read(tree), busy=before.facts.busy, gpu_bytes=before.facts.gpu_bytes)
-        return Collapsing(done, before.pause_seconds, self.of(after).pause_seconds)
+        return CollapseReport(done, before.pause_seconds, self.predict(after).pause_seconds)
 
 
-def collapsed(facts: JobFacts, candidates: list[Candidate]) -> JobFacts:
+def collapsed(facts: TreeSize, candidates: list[CollapseCandidate]) -> TreeSize:
     """The facts of a job in which these ranges are huge pages."""
     ranges = Counter(c.pid for c in candidates)
     pages: Counter[int] = Counter()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from cw_snapshot.snapshot.cost.collapse import Collapse
+from cw_snapshot.snapshot.cost.collapse import CollapseResult
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.memory.shadows.journal import PluginStats
@@ -13,10 +13,10 @@ from cw_snapshot.storage.write.writer import WriteStats
 
 
 @dataclass(frozen=True, slots=True)
-class Collapsing:
+class CollapseReport:
     """What `--collapse` did or would do, and the gain."""
 
-    collapse: Collapse
+    collapse: CollapseResult
     pause_before: float
     """Predicted, in seconds."""
     pause_after: float
@@ -30,7 +30,7 @@ class Collapsing:
 
 
 @dataclass(slots=True)
-class TreeReport:
+class TreeTakeReport:
     """The full account of one tree's take, as far as it got."""
 
     job: str
@@ -41,7 +41,7 @@ class TreeReport:
     predicted: Prediction | None = None
     preflight_seconds: float = 0.0
     """Time spent inspecting the job before anything was stopped."""
-    collapsing: Collapsing | None = None
+    collapsing: CollapseReport | None = None
     findings: list[Finding] = field(default_factory=list)
     processes: int = 0
     without_shadow: list[str] = field(default_factory=list)

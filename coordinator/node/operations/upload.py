@@ -14,21 +14,21 @@ from cw_snapshot.coordinator.node.operations.take_errors import ShadowsDoNotFitE
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.writer import SharingWriter
-from cw_snapshot.coordinator.thread_priority import job_waits, yield_to_job
+from cw_snapshot.coordinator.shares.writer import MemorySharingWriter
+from cw_snapshot.coordinator.thread_priority import normal_priority, yield_to_job
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
-from cw_snapshot.snapshot.memory.shadows.shadow_pages import Stream
-from cw_snapshot.snapshot.metadata.schema import fault_in
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
+from cw_snapshot.snapshot.metadata.schema import find_problem
 from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
-from cw_snapshot.snapshot.take.tree_take import NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
-from cw_snapshot.storage.read.sequential import AheadLimits
+from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _MEMORY_PARTS = 4
@@ -46,17 +46,17 @@ def _budgets() -> dict[str, int]:
     return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
 
 
-def usual_memory() -> int:
+def default_memory() -> int:
     """Buffer size in bytes of a take that runs alone, without `--limit-memory`."""
     return min(_budgets().values())
 
 
-def share_memory(settings: Settings) -> tuple[Settings, AheadLimits]:
+def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
     """Split memory for reading trees and storing them again. Returns the writer's settings and the reader's
     budget for repeated chunks, which is half of what the writer can spare."""
-    memory = settings.limit_memory or usual_memory()
+    memory = settings.limit_memory or default_memory()
     kept = max(0, memory - _LEAST_MEMORY) // 2
-    return replace(settings, limit_memory=memory - kept), AheadLimits(kept=kept)
+    return replace(settings, limit_memory=memory - kept), ReadAheadLimits(kept=kept)
 
 
 def tree_writer(
@@ -71,7 +71,7 @@ def tree_writer(
     :param owner: of the job.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
-    writer = SharingWriter(
+    writer = MemorySharingWriter(
         repository,
         broker,
         threads=settings.threads,
@@ -84,7 +84,7 @@ def tree_writer(
     return writer
 
 
-def about_room(settings: Settings, predicted: Prediction) -> list[Finding]:
+def store_space_findings(settings: Settings, predicted: Prediction) -> list[Finding]:
     """A warning when the disk of the repository may be too small for the snapshot. S3 does not report free
     space."""
     if settings.repository is None:
@@ -102,26 +102,26 @@ def about_room(settings: Settings, predicted: Prediction) -> list[Finding]:
     return [Finding("store-room", Severity.WARNING, "the snapshot may not fit into the store", evidence, fix)]
 
 
-class Storing:
+class TreeUpload:
     """Stores everything of one take of a tree. :meth:`close` it in any case.
 
     :param tree: number of the tree among those of the job.
     """
 
-    def __init__(self, node: NodeTake, writer: TreeWriter, threads: int, tree: int) -> None:
+    def __init__(self, node: TreeTake, writer: TreeWriter, threads: int, tree: int) -> None:
         self._node, self._writer, self._tree = node, writer, tree
         self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
         self.total = 0
         """Bytes to store, as far as they are known."""
 
-    def until_it_fits(self, budget: ShadowBudget, deadline: float) -> None:
+    def store_until_shadows_fit(self, budget: ShadowBudget, deadline: float) -> None:
         """In the pause: begin with the pages, and return when the job may resume.
 
         :param deadline: CLOCK_MONOTONIC at which the pause must be over.
         :raises ShadowsDoNotFitError: it has passed.
         """
-        with self._explained(), job_waits():
+        with self._explained(), normal_priority():
             self._add(self._node.page_streams())
             while (held := self._node.held_bytes()) is not None and not budget.fits(held):
                 for read in filter(Future.done, self._reads):
@@ -129,7 +129,7 @@ class Storing:
                 if time.monotonic() > deadline:
                     evidence = [f"{held >> 20} of {self.total >> 20} MiB were still to be read"]
                     raise ShadowsDoNotFitError(evidence=evidence)
-                time.sleep(deadlines.LOOK.total_seconds())
+                time.sleep(deadlines.POLL.total_seconds())
 
     def finish(self) -> ManifestRef:
         """Store the rest, and the manifest."""
@@ -142,7 +142,7 @@ class Storing:
                 self.close()
                 raise
             metadata = self._node.metadata()
-            if fault := fault_in(metadata):  # now, while the job runs, and not at its restore
+            if fault := find_problem(metadata):  # now, while the job runs, and not at its restore
                 raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
             return self._writer.finish(metadata)
 
@@ -152,11 +152,11 @@ class Storing:
         self._writer.close()
         self._pool.shutdown()
 
-    def _add(self, streams: Sequence[Stream]) -> None:
+    def _add(self, streams: Sequence[TakeStream]) -> None:
         sizes = [sum(size for _, size in stream.source.runs()) for stream in streams]
         self.total += sum(sizes)
         add = self._writer.add_stream
-        for one, begin in zip(streams, begins(sizes, self._tree), strict=True):
+        for one, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):
             self._reads.append(self._pool.submit(add, one.name, one.source, one.lane, one.size, begin=begin))
 
     @contextmanager
@@ -164,12 +164,12 @@ class Storing:
         try:
             yield
         except (CwError, OSError) as error:
-            if cause := self._node.lost_to(error):
+            if cause := self._node.shadow_loss_cause(error):
                 raise cause from error
             raise
 
 
-def begins(sizes: Sequence[int], tree: int) -> list[float]:
+def read_offsets(sizes: Sequence[int], tree: int) -> list[float]:
     """Where the reading of each stream begins, as a share of it.
 
     The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one

@@ -98,25 +98,25 @@ def _share(value: Any) -> float:
 Duration = Annotated[timedelta, BeforeValidator(_duration), _duration_schema("25m")]
 Age = Annotated[timedelta, BeforeValidator(parse_age), _duration_schema("36h")]
 Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25m")]
-Command = str | list[str]
+HookCommand = str | list[str]
 """A shell command line, or a program and its arguments."""
 PodOwner = Annotated[str, AfterValidator(_pod_owner)]
 Threshold = Annotated[int, Field(ge=1)]
-Sign = Literal["drain", "gpu", "nic", "slow", "command"]
+HealthSignal = Literal["drain", "gpu", "nic", "slow", "command"]
 Count = Annotated[int, Field(ge=0, le=100_000)]
 
 
-class _Part(BaseModel):
+class _Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, ser_json_timedelta="float")
 
 
-class Store(_Part):
+class StoreConfig(_Section):
     """Where snapshots go. Keys and passphrases come from settings, never from here."""
 
     url: str
 
 
-class Selector(_Part):
+class JobSelector(_Section):
     """Selects the jobs that match all given fields. `*` matches any text and `?` any character."""
 
     scheduler: Literal["local", "slurm", "kubernetes"] | None = None
@@ -129,7 +129,7 @@ class Selector(_Part):
     pod_owner: PodOwner | list[PodOwner] | None = None
 
     @model_validator(mode="after")
-    def _something(self) -> Selector:
+    def _check_not_empty(self) -> JobSelector:
         of_pods = self.namespace is not None or self.pod_labels or self.pod_owner is not None
         if of_pods and self.scheduler != "kubernetes":
             raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
@@ -138,7 +138,7 @@ class Selector(_Part):
         return self
 
 
-class Optimal(_Part):
+class OptimalInterval(_Section):
     """The interval that minimises the combined cost of pauses and lost work."""
 
     mtbf_per_node: Annotated[timedelta, BeforeValidator(_mtbf), _duration_schema("50000h")]
@@ -147,33 +147,33 @@ class Optimal(_Part):
     most: Interval = Field(default=timedelta(hours=2), alias="max")
 
     @model_validator(mode="after")
-    def _ordered(self) -> Optimal:
+    def _ordered(self) -> OptimalInterval:
         if self.least > self.most:
             raise ValueError("min is longer than max")
         return self
 
 
-class Schedule(_Part):
+class ScheduleConfig(_Section):
     """When to run. Give exactly one of `every`, `cron` and `optimal`."""
 
     every: Interval | None = None
     cron: str | None = None
-    optimal: Optimal | None = None
+    optimal: OptimalInterval | None = None
     start_after: Duration | None = None
     jitter: Duration = timedelta()
     timezone: Annotated[str, BeforeValidator(_zone)] = "UTC"
 
     @model_validator(mode="after")
-    def _one(self) -> Schedule:
+    def _check_exactly_one(self) -> ScheduleConfig:
         given = [self.every, self.cron, self.optimal]
         if sum(value is not None for value in given) != 1:
             raise ValueError("give exactly one of every, cron and optimal")
         if self.cron is not None:
-            Cron(self.cron, self.timezone).after(0.0)
+            Cron(self.cron, self.timezone).next_after(0.0)
         return self
 
 
-class Retention(_Part):
+class RetentionConfig(_Section):
     """Which snapshots to keep, in restic's terms. A snapshot stays if any rule keeps it. The newest good
     one always stays."""
 
@@ -186,7 +186,7 @@ class Retention(_Part):
     keep_within: Age | None = None
 
 
-class Verify(_Part):
+class VerifyConfig(_Section):
     """Reading snapshots back."""
 
     every: Interval
@@ -194,25 +194,25 @@ class Verify(_Part):
     """The share of the chunks to read. Each run picks different ones."""
 
 
-class Drill(_Part):
+class DrillConfig(_Section):
     """Restoring snapshots in isolation."""
 
     every: Interval
     run_for: Duration = timedelta(seconds=10)
 
 
-class Hooks(_Part):
+class HooksConfig(_Section):
     """Commands that get a JSON document on stdin."""
 
-    before: list[Command] = Field(default_factory=list)
+    before: list[HookCommand] = Field(default_factory=list)
     """If one fails, the take does not run."""
-    after: list[Command] = Field(default_factory=list)
-    on_error: list[Command] = Field(default_factory=list)
+    after: list[HookCommand] = Field(default_factory=list)
+    on_error: list[HookCommand] = Field(default_factory=list)
     deadline: Interval = timedelta(seconds=30)
     """The time limit for each command."""
 
 
-class Notify(_Part):
+class NotifyConfig(_Section):
     """Where to report that a job's takes start failing or work again."""
 
     webhook: Annotated[str, AfterValidator(_web_address)]
@@ -220,7 +220,7 @@ class Notify(_Part):
     """Also report each successful take."""
 
 
-class Recover(_Part):
+class RecoverConfig(_Section):
     """The details of `on_node_loss: recover`."""
 
     tries: Annotated[int, Field(ge=1, le=1000)] = 3
@@ -234,10 +234,10 @@ class Recover(_Part):
     """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`."""
 
 
-class Migrate(_Part):
+class MigrateConfig(_Section):
     """When a job leaves a node. docs/guides/failures.md explains the signs."""
 
-    on: list[Sign] = Field(min_length=1)
+    on: list[HealthSignal] = Field(min_length=1)
     per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
     """The most attempts in any hour; 0 only reports."""
     cool_down: Duration = timedelta(minutes=10)
@@ -252,11 +252,11 @@ class Migrate(_Part):
     gpu_temperature: Threshold | None = None
     """°C; by default, where the GPU throttles itself."""
     slow_for: Duration = timedelta(minutes=2)
-    command: Command | None = None
+    command: HookCommand | None = None
     """Prints `NODE REASON` for each sick node."""
 
     @model_validator(mode="after")
-    def _consistent(self) -> Migrate:
+    def _consistent(self) -> MigrateConfig:
         if ("command" in self.on) != bool(self.command):
             raise ValueError("`on: [command]` and the field `command` need each other")
         if not 2 * self.every <= self.window <= _HOUR:
@@ -264,10 +264,10 @@ class Migrate(_Part):
         return self
 
 
-class Choices(_Part):
+class PolicyOptions(_Section):
     """The fields of `defaults` and of each policy. A policy's field replaces the default entirely."""
 
-    schedule: Schedule | None = None
+    schedule: ScheduleConfig | None = None
     triggers: list[Literal["before_time_limit", "on_signal", "on_eviction", "on_drain"]] | None = None
     grace: Interval | None = None
     """How long before its time limit a job is taken, and how much time remains after a signal."""
@@ -282,34 +282,34 @@ class Choices(_Part):
     """How much of the large files that a job writes is copied in the pause."""
     gpu: bool | None = None
     """The jobs may use GPUs, as with `take --gpu`."""
-    retention: Retention | None = None
-    verify: Verify | None = None
-    drill: Drill | None = None
-    hooks: Hooks | None = None
-    notify: Notify | None = None
+    retention: RetentionConfig | None = None
+    verify: VerifyConfig | None = None
+    drill: DrillConfig | None = None
+    hooks: HooksConfig | None = None
+    notify: NotifyConfig | None = None
     paused: bool | None = None
     on_node_loss: Literal["recover", "ignore"] | None = None
-    recover: Recover | None = None
-    migrate: Migrate | None = None
+    recover: RecoverConfig | None = None
+    migrate: MigrateConfig | None = None
     spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
     """The only nodes that recoveries and moves may go to. By default, the scheduler chooses."""
 
 
-class Policy(Choices):
+class JobPolicy(PolicyOptions):
     """How some jobs are protected. A job belongs to the first policy that selects it."""
 
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
-    selector: Selector
+    selector: JobSelector
 
 
-class PolicyDocument(_Part):
+class PolicyDocument(_Section):
     """A policy file."""
 
     version: Annotated[Literal[1], BeforeValidator(_version)]
-    store: Store | None = None
+    store: StoreConfig | None = None
     parallel: Annotated[int, Field(ge=1, le=1000)] = 4
     """The maximum number of concurrent takes."""
     prune: bool = True
     """Once a day, free what no snapshot needs any more, if a policy has retention."""
-    defaults: Choices = Field(default_factory=Choices)
-    policies: list[Policy] = Field(min_length=1)
+    defaults: PolicyOptions = Field(default_factory=PolicyOptions)
+    policies: list[JobPolicy] = Field(min_length=1)

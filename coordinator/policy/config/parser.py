@@ -12,10 +12,10 @@ from pathlib import Path
 import yaml
 from pydantic import ValidationError
 
-from cw_snapshot.coordinator.input_files import POLICY, first_mistakes
+from cw_snapshot.coordinator.input_files import POLICY, first_errors
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.strict_yaml import Place, YamlError, read_yaml
-from cw_snapshot.coordinator.trusted_paths import check_way
+from cw_snapshot.coordinator.strict_yaml import KeyPath, YamlError, read_yaml
+from cw_snapshot.coordinator.trusted_paths import check_parents
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
@@ -51,11 +51,11 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     :raises PolicyFileOpenError: other users could have written a policy that will be executed.
     """
     try:
-        if obeyed and is_foreign(check_way(path).stat()):  # before a stranger's FIFO can block us
+        if obeyed and is_foreign(check_parents(path).stat()):  # before a stranger's FIFO can block us
             raise PolicyFileOpenError(path=path)
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            text = POLICY.checked(file.read(POLICY.largest + 1)).decode()
+            text = POLICY.check_size(file.read(POLICY.largest + 1)).decode()
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise PolicyFileError(path=path, evidence=[f"{path}: {why}"]) from error
@@ -69,18 +69,23 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
     try:
         root, data = read_yaml(text)
     except YamlError as error:
-        raise PolicyFileError(path=path, evidence=[_text(path, *told) for told in error.mistakes]) from error
+        raise PolicyFileError(
+            path=path, evidence=[_format_error(path, *told) for told in error.mistakes]
+        ) from error
     try:
         document = PolicyDocument.model_validate({} if data is None else data)
     except ValidationError as error:
-        found = (_told(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"])) for e in error.errors())
-        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_mistakes(found)))) from error
-    if mistakes := first_mistakes(_told(path, root, *found) for found in _contradictions(document)):
+        found = (
+            _located_error(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"]))
+            for e in error.errors()
+        )
+        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_errors(found)))) from error
+    if mistakes := first_errors(_located_error(path, root, *found) for found in _contradictions(document)):
         raise PolicyFileError(path=path, evidence=mistakes)
     return document
 
 
-def _contradictions(document: PolicyDocument) -> Iterator[tuple[Place, str]]:
+def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
     """Find parts that are valid alone but not in combination."""
     names: set[str] = set()
     if document.defaults.recover and not any(c.on_node_loss for c in (document.defaults, *document.policies)):
@@ -119,7 +124,7 @@ _MESSAGES = {
 """Replacements for pydantic messages that are too technical, by error type."""
 
 
-def _message(text: str, kind: str, place: Place) -> str:
+def _message(text: str, kind: str, place: KeyPath) -> str:
     told = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
     if kind == "string_pattern_mismatch" and "spares" in place:
         return "is not one node's name; write a list such as [node7, node8]"
@@ -127,25 +132,25 @@ def _message(text: str, kind: str, place: Place) -> str:
         return told
     if tuple(place[-2:]) == ("migrate", "true"):
         return f'{told}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
-    if place[-1] in _words():
+    if place[-1] in _field_names():
         return f"{told}; check its indentation and brackets"
-    alike = get_close_matches(str(place[-1]), _words(), 1)
+    alike = get_close_matches(str(place[-1]), _field_names(), 1)
     return f"{told}; is {alike[0]} meant?" if alike else told
 
 
 @cache
-def _words() -> set[str]:
+def _field_names() -> set[str]:
     """All field names of a policy file, at any depth."""
     schema = PolicyDocument.model_json_schema()
     return {word for part in (schema, *schema["$defs"].values()) for word in part.get("properties", ())}
 
 
-def _told(path: Path, root: yaml.Node | None, place: Place, what: str) -> str:
-    line, known = _find(root, place)
-    return _text(path, line, known, what)
+def _located_error(path: Path, root: yaml.Node | None, place: KeyPath, what: str) -> str:
+    line, known = _locate(root, place)
+    return _format_error(path, line, known, what)
 
 
-def _text(path: Path, line: int | None, place: Place, what: str) -> str:
+def _format_error(path: Path, line: int | None, place: KeyPath, what: str) -> str:
     field = ""
     for part in place:
         field += f"[{part}]" if isinstance(part, int) else f".{part}" if field else part
@@ -153,7 +158,7 @@ def _text(path: Path, line: int | None, place: Place, what: str) -> str:
     return f"{where}: {field}: {what}" if field else f"{where}: {what}"
 
 
-def _find(root: yaml.Node | None, place: Place) -> tuple[int, list[int | str]]:
+def _locate(root: yaml.Node | None, place: KeyPath) -> tuple[int, list[int | str]]:
     """The line of a field, or of its parent if it is missing, and the part of its path that a reader would
     recognise. pydantic's path also names the alternatives it tried."""
     if root is None:

@@ -11,23 +11,23 @@ from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
 from cw_snapshot.coordinator import slurm_allocation
-from cw_snapshot.coordinator.kubernetes.pods import Pod
+from cw_snapshot.coordinator.kubernetes.pods import PodInfo
 from cw_snapshot.coordinator.policy.config.model import (
-    Choices,
-    Drill,
-    Hooks,
-    Migrate,
-    Notify,
+    DrillConfig,
+    HooksConfig,
+    JobSelector,
+    MigrateConfig,
+    NotifyConfig,
     PolicyDocument,
-    Recover,
-    Retention,
-    Schedule,
-    Selector,
-    Verify,
+    PolicyOptions,
+    RecoverConfig,
+    RetentionConfig,
+    ScheduleConfig,
+    VerifyConfig,
 )
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
-from cw_snapshot.coordinator.policy.schedule.due import Timing
-from cw_snapshot.coordinator.policy.schedule.interval import Choice, choose
+from cw_snapshot.coordinator.policy.schedule.due import JobTiming
+from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, choose_interval
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ _GRACE = timedelta(minutes=5)
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class RunningJob:
     """A running job."""
 
     id: str
@@ -53,7 +53,7 @@ class Job:
     """Of its pods; empty outside Kubernetes."""
     hosts: tuple[str, ...] = ()
     """The nodes of a job of several trees."""
-    pod: Pod | None = None
+    pod: PodInfo | None = None
     """Its first pod, once the API server has described it."""
     notices: frozenset[str] = frozenset()
     """The triggers whose condition holds now."""
@@ -63,11 +63,11 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class JobRules:
     """How a job is protected: its policy, with the defaults where it says nothing."""
 
     policy: str
-    schedule: Schedule | None
+    schedule: ScheduleConfig | None
     before_limit: float | None
     """Seconds."""
     on_notice: bool
@@ -80,34 +80,34 @@ class Rules:
     carry_size: int | None
     """For both, None uses the settings."""
     gpu: bool
-    retention: Retention | None
+    retention: RetentionConfig | None
     zone: str
     """The time zone in which its days start."""
-    verify: Verify | None
-    drill: Drill | None
-    hooks: Hooks
-    notify: Notify | None
+    verify: VerifyConfig | None
+    drill: DrillConfig | None
+    hooks: HooksConfig
+    notify: NotifyConfig | None
     paused: bool
     pod_triggers: frozenset[str] = frozenset()
-    recover: Recover | None = None
+    recover: RecoverConfig | None = None
     """None unless `on_node_loss` is `recover`."""
-    migrate: Migrate | None = None
+    migrate: MigrateConfig | None = None
     spares: tuple[str, ...] = ()
 
     @property
-    def heals(self) -> bool:
+    def heals_jobs(self) -> bool:
         return bool(self.recover or self.migrate) and not self.paused
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class TakeTimes:
     """Measurements from a job's earlier takes."""
 
     pause: float | None = None
     durable: float = 0.0
 
 
-def rules_of(document: PolicyDocument) -> dict[str, Rules]:
+def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
     """The rules of each policy, in the order of the file."""
     return {policy.name: _rules(policy.name, policy, document.defaults) for policy in document.policies}
 
@@ -116,12 +116,12 @@ def _first(default: T, *given: T | None) -> T:
     return next((value for value in given if value is not None), default)
 
 
-def _rules(name: str, own: Choices, shared: Choices) -> Rules:
+def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
     triggers = _first([], own.triggers, shared.triggers)
     grace = _first(_GRACE, own.grace, shared.grace)
     schedule = own.schedule or shared.schedule
     recovers = (own.on_node_loss or shared.on_node_loss) == "recover"
-    return Rules(
+    return JobRules(
         policy=name,
         schedule=schedule,
         before_limit=grace.total_seconds() if "before_time_limit" in triggers else None,
@@ -138,17 +138,17 @@ def _rules(name: str, own: Choices, shared: Choices) -> Rules:
         zone=schedule.timezone if schedule else "UTC",
         verify=own.verify or shared.verify,
         drill=own.drill or shared.drill,
-        hooks=_first(Hooks(), own.hooks, shared.hooks),
+        hooks=_first(HooksConfig(), own.hooks, shared.hooks),
         notify=own.notify or shared.notify,
         paused=_first(False, own.paused, shared.paused),
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
-        recover=_first(Recover(), own.recover, shared.recover) if recovers else None,
+        recover=_first(RecoverConfig(), own.recover, shared.recover) if recovers else None,
         migrate=own.migrate or shared.migrate,
         spares=tuple(_first([], own.spares, shared.spares)),
     )
 
 
-def retention_policy(given: Retention | None, zone: str) -> RetentionPolicy:
+def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolicy:
     """The rules of a retention section; with no rules, everything stays."""
     if given is None:
         return RetentionPolicy()
@@ -175,12 +175,12 @@ def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
     return all(key in labels and fnmatchcase(labels[key], pattern) for key, pattern in patterns.items())
 
 
-def selects(selector: Selector, job: Job) -> bool | None:
+def selects(selector: JobSelector, job: RunningJob) -> bool | None:
     """Whether a job matches every field of a selector; None if that depends on a pod that we don't know."""
     scheduled = {
         None: True,
         "local": not job.namespace,
-        "slurm": slurm_allocation.JOB in job.labels,
+        "slurm": slurm_allocation.JOB_LABEL in job.labels,
         "kubernetes": bool(job.namespace),
     }
     if not (
@@ -195,7 +195,7 @@ def selects(selector: Selector, job: Job) -> bool | None:
     return _all_match(selector.pod_labels, pod.labels) and _any_matches(selector.pod_owner, *pod.owners)
 
 
-def assign(document: PolicyDocument, jobs: Iterable[Job]) -> dict[str, Rules]:
+def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[str, JobRules]:
     """The rules for each selected job, from the first policy in the file that selects it.
 
     A job gets none while that is uncertain: a later policy's retention could delete its snapshots.
@@ -212,12 +212,12 @@ def assign(document: PolicyDocument, jobs: Iterable[Job]) -> dict[str, Rules]:
     return found
 
 
-def interval(rules: Rules, job: Job, measured: Measured) -> Choice | None:
+def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:
     """The interval that `optimal` chooses for a job; None where the policy names times."""
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
     wanted = rules.schedule.optimal
-    return choose(
+    return choose_interval(
         pause=measured.pause,
         durable=measured.durable,
         mtbf_per_node=wanted.mtbf_per_node.total_seconds(),
@@ -227,12 +227,12 @@ def interval(rules: Rules, job: Job, measured: Measured) -> Choice | None:
     )
 
 
-def timing(rules: Rules, job: Job, measured: Measured) -> Timing:
+def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTiming:
     """When a job is taken."""
     if rules.paused:
-        return Timing()
-    schedule, chosen = rules.schedule, interval(rules, job, measured)
-    triggered = Timing(
+        return JobTiming()
+    schedule, chosen = rules.schedule, optimal_interval(rules, job, measured)
+    triggered = JobTiming(
         before_limit=rules.before_limit, on_notice=rules.on_notice, on_pod_notice=bool(rules.pod_triggers)
     )
     if schedule is None:
@@ -248,13 +248,13 @@ def timing(rules: Rules, job: Job, measured: Measured) -> Timing:
     )
 
 
-def grace_of(rules: Rules, job: Job) -> float:
+def grace_of(rules: JobRules, job: RunningJob) -> float:
     """Seconds for which a triggered take is tried again. An evicted pod's time ends with the pod."""
     return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
 
 
-def shown_schedule(rules: Rules, when: Timing) -> dict[str, Any]:
-    """The value of `Story.schedule`."""
+def schedule_summary(rules: JobRules, when: JobTiming) -> dict[str, Any]:
+    """The value of `JobStats.schedule`."""
     if rules.paused or rules.schedule is None:
         return {}
     return {

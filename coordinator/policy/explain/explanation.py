@@ -9,18 +9,28 @@ from typing import Any
 
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_job
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.policy.config.rules import Job, Rules, assign, interval, retention_policy, timing
-from cw_snapshot.coordinator.policy.explain.own_checkpoints import Comparison, compare
-from cw_snapshot.coordinator.policy.healing.decisions import Chart, moves_left
-from cw_snapshot.coordinator.policy.healing.state_store import Charts
-from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Task
-from cw_snapshot.coordinator.policy.keeping import verdicts
+from cw_snapshot.coordinator.policy.config.rules import (
+    JobRules,
+    RunningJob,
+    assign_rules,
+    job_timing,
+    optimal_interval,
+    retention_policy,
+)
+from cw_snapshot.coordinator.policy.explain.own_checkpoints import (
+    CheckpointComparison,
+    compare_with_checkpoints,
+)
+from cw_snapshot.coordinator.policy.healing.decisions import HealingState, migrations_left
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.keeping import retention_decisions
 from cw_snapshot.coordinator.policy.schedule import due
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Outcome, Past, Watched, Why
-from cw_snapshot.coordinator.policy.schedule.interval import Choice, cost
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import LastRun, RunOutcome, RunReason, ScheduledJob
+from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, lost_fractions
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import Verdict
+from cw_snapshot.storage.catalog.retention import RetentionDecision
 
 RUNS = 10
 INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
@@ -28,29 +38,29 @@ INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class PlannedRun:
     at: datetime
     """UTC."""
-    why: Why
+    why: RunReason
 
 
 @dataclass(slots=True)
-class Explanation:
+class PolicyExplanation:
     """What happens to one job."""
 
     job: str
     policy: str | None
     """None: no policy selects it."""
     paused: bool = False
-    runs: list[Run] = field(default_factory=list)
-    interval: Choice | None = None
+    runs: list[PlannedRun] = field(default_factory=list)
+    interval: IntervalChoice | None = None
     """What `optimal` chose."""
     costs: list[dict[str, float]] = field(default_factory=list)
     """Per interval in seconds: the fractions of time lost to pauses and to repeated work."""
-    verdicts: list[Verdict] = field(default_factory=list)
+    verdicts: list[RetentionDecision] = field(default_factory=list)
     measured: tuple[float, float] | None = None
     """Pause and mean time between failures, in seconds, of a job with `optimal` that was taken."""
-    own_checkpoints: Comparison | None = None
+    own_checkpoints: CheckpointComparison | None = None
     notes: list[str] = field(default_factory=list)
     """What triggers do, and what they can't."""
     message: str = ""
@@ -77,42 +87,51 @@ class Explanation:
 
 def explain(
     document: PolicyDocument,
-    jobs: Sequence[Job],
-    memory: Callable[[str], JobMemory],
+    jobs: Sequence[RunningJob],
+    memory: Callable[[str], PolicyJobState],
     repository: Repository | None,
-    now: Now,
-    charts: Charts | None = None,
-) -> list[Explanation]:
+    now: Instant,
+    charts: HealingStateStore | None = None,
+) -> list[PolicyExplanation]:
     """What happens to each job.
 
     :param memory: the stored history of a job.
     :param repository: None leaves retention out.
     """
-    rules = assign(document, jobs)
-    found = [_one(job, rules.get(job.id), memory(job.id).of(job.owner), repository, now) for job in jobs]
+    rules = assign_rules(document, jobs)
+    found = [
+        _explain_job(job, rules.get(job.id), memory(job.id).for_owner(job.owner), repository, now)
+        for job in jobs
+    ]
     for job, one in zip(jobs, found, strict=True):
-        if job.id in rules and rules[job.id].heals:
-            one.notes += _healing(rules[job.id], job, charts.of(job.id, now) if charts else Chart(), now)
+        if job.id in rules and rules[job.id].heals_jobs:
+            one.notes += _healing_notes(
+                rules[job.id], job, charts.load(job.id, now) if charts else HealingState(), now
+            )
     return found
 
 
-def _one(
-    job: Job, rules: Rules | None, memory: JobMemory, repository: Repository | None, now: Now
-) -> Explanation:
+def _explain_job(
+    job: RunningJob,
+    rules: JobRules | None,
+    memory: PolicyJobState,
+    repository: Repository | None,
+    now: Instant,
+) -> PolicyExplanation:
     if rules is None:
-        return Explanation(job.id, None)
+        return PolicyExplanation(job.id, None)
     measured = memory.story.measured()
-    watched = Watched(job.id, job.incarnation, job.begun, timing(rules, job, measured), job.limit)
-    found = Explanation(job.id, rules.policy, rules.paused, message=memory.story.message)
-    found.runs = next_runs(watched, memory.pasts.get(Task.TAKE), now)
-    found.notes = [*_notes(rules, job)]
-    found.interval = interval(rules, job, measured)
+    watched = ScheduledJob(job.id, job.incarnation, job.begun, job_timing(rules, job, measured), job.limit)
+    found = PolicyExplanation(job.id, rules.policy, rules.paused, message=memory.story.message)
+    found.runs = next_runs(watched, memory.pasts.get(PolicyTask.TAKE), now)
+    found.notes = [*_trigger_notes(rules, job)]
+    found.interval = optimal_interval(rules, job, measured)
     if rules.schedule is not None and rules.schedule.optimal is not None and measured.pause is not None:
         mtbf = rules.schedule.optimal.mtbf_per_node.total_seconds() / job.nodes
         found.measured = (measured.pause, mtbf)
         found.costs = [_cost(seconds, measured.pause, mtbf) for seconds in INTERVALS]
         assert found.interval is not None
-        found.own_checkpoints = compare(
+        found.own_checkpoints = compare_with_checkpoints(
             rules.schedule.optimal,
             pause=measured.pause,
             interval=found.interval.seconds,
@@ -124,11 +143,11 @@ def _one(
         found.notes += notes_of_job(repository, job.id)
     if repository is not None and rules.retention is not None:
         policy = retention_policy(rules.retention, rules.zone)
-        found.verdicts = verdicts(repository, job.id, policy, job.owner)
+        found.verdicts = retention_decisions(repository, job.id, policy, job.owner)
     return found
 
 
-def _notes(rules: Rules, job: Job) -> Iterator[str]:
+def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
     if rules.paused:
         return
     if rules.on_notice:
@@ -141,7 +160,7 @@ def _notes(rules: Rules, job: Job) -> Iterator[str]:
         yield "its time limit is not known: the trigger before_time_limit does nothing"
 
 
-def _healing(rules: Rules, job: Job, chart: Chart, now: Now) -> Iterator[str]:
+def _healing_notes(rules: JobRules, job: RunningJob, chart: HealingState, now: Instant) -> Iterator[str]:
     if job.namespace or not job.hosts:
         yield "it was not started with --nodes: on_node_loss and migrate do nothing"
         return
@@ -154,24 +173,24 @@ def _healing(rules: Rules, job: Job, chart: Chart, now: Now) -> Iterator[str]:
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
     if migrate := rules.migrate:
-        left = moves_left(chart, migrate, now.ticks)
+        left = migrations_left(chart, migrate, now.ticks)
         yield f"moved on {', '.join(migrate.on)}; {left} of {migrate.per_hour} moves left in this hour"
     yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
 
 def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
-    paused, lost = cost(seconds, pause, mtbf)
+    paused, lost = lost_fractions(seconds, pause, mtbf)
     return {"interval_seconds": seconds, "paused": paused, "lost": lost}
 
 
-def next_runs(job: Watched, past: Past | None, now: Now, count: int = RUNS) -> list[Run]:
+def next_runs(job: ScheduledJob, past: LastRun | None, now: Instant, count: int = RUNS) -> list[PlannedRun]:
     """The next runs of a job, assuming that each succeeds instantly."""
     if past is None or past.incarnation != job.incarnation:
-        past = Past.first(job, now)
-    runs: list[Run] = []
-    while len(runs) < count and (found := due.due(job, past, now)) is not None:
+        past = LastRun.initial(job, now)
+    runs: list[PlannedRun] = []
+    while len(runs) < count and (found := due.next_run(job, past, now)) is not None:
         ticks = max(found.ticks, now.ticks)
-        now = Now(now.wall_at(ticks), ticks)
-        runs.append(Run(datetime.fromtimestamp(now.wall, UTC), found.why))
-        past = due.end(job, due.begin(job, past, found.why, now), found.why, Outcome.GOOD, now)
+        now = Instant(now.wall_at(ticks), ticks)
+        runs.append(PlannedRun(datetime.fromtimestamp(now.wall, UTC), found.why))
+        past = due.end_run(job, due.begin_run(job, past, found.why, now), found.why, RunOutcome.GOOD, now)
     return runs

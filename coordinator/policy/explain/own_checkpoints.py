@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cw_snapshot.coordinator.policy.config.model import Optimal
-from cw_snapshot.coordinator.policy.schedule.interval import best, cost
+from cw_snapshot.coordinator.policy.config.model import OptimalInterval
+from cw_snapshot.coordinator.policy.schedule.interval import daly_interval, lost_fractions
 
 FORMULA = "pause / interval + (interval / 2 + durable) / mtbf"
 _HALVINGS = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class CheckpointComparison:
     """The numbers of one job, and the checkpoint that would cost as much as its snapshots."""
 
     pause_seconds: float
@@ -31,22 +31,22 @@ class Comparison:
     """What is written in that time, at the rate at which snapshots are stored; None if that is unknown."""
 
 
-def compare(
-    wanted: Optimal, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
-) -> Comparison:
+def compare_with_checkpoints(
+    wanted: OptimalInterval, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
+) -> CheckpointComparison:
     """Times are in seconds. The checkpoints get their own best interval within the bounds of `wanted`."""
-    ours = _share(pause, interval, durable, mtbf)
+    ours = _lost_fraction(pause, interval, durable, mtbf)
     least, most = wanted.least.total_seconds(), wanted.most.total_seconds()
     cheaper, dearer = 0.0, ours * most
     for _ in range(_HALVINGS):
         own = (cheaper + dearer) / 2
-        if _share(own, min(max(best(own, mtbf), least), most), own, mtbf) < ours:
+        if _lost_fraction(own, min(max(daly_interval(own, mtbf), least), most), own, mtbf) < ours:
             cheaper = own
         else:
             dearer = own
     size = round(cheaper * seen_bytes / (durable - pause)) if seen_bytes and durable > pause else None
-    return Comparison(pause, interval, durable, mtbf, seen_bytes, ours, cheaper, size)
+    return CheckpointComparison(pause, interval, durable, mtbf, seen_bytes, ours, cheaper, size)
 
 
-def _share(pause: float, interval: float, durable: float, mtbf: float) -> float:
-    return sum(cost(interval, pause, mtbf)) + durable / mtbf
+def _lost_fraction(pause: float, interval: float, durable: float, mtbf: float) -> float:
+    return sum(lost_fractions(interval, pause, mtbf)) + durable / mtbf

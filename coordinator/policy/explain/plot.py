@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cw_snapshot.coordinator.policy.schedule.interval import best, cost
+from cw_snapshot.coordinator.policy.schedule.interval import daly_interval, lost_fractions
 from cw_snapshot.coordinator.trusted_paths import refuse_foreign_links
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -42,10 +42,10 @@ def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
     for job, (pause, mtbf) in jobs.items():
         drawn = axes.plot(
             [seconds / 60 for seconds in intervals],
-            [100 * sum(cost(seconds, pause, mtbf)) for seconds in intervals],
+            [100 * sum(lost_fractions(seconds, pause, mtbf)) for seconds in intervals],
             label=f"{job}: pause {pause:.3g} s, a failure in {mtbf / 3600:.0f} h",
         )
-        ideal = best(pause, mtbf)
+        ideal = daly_interval(pause, mtbf)
         axes.axvline(ideal / 60, color=drawn[0].get_color(), linestyle=":")
     axes.set(xscale="log", yscale="log", xlabel="minutes between two snapshots")
     axes.set_ylabel("% of the time lost to pauses and to repeated work")

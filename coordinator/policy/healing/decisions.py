@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from cw_snapshot.coordinator.policy.config.model import Migrate, Recover
-from cw_snapshot.coordinator.policy.healing.health_issues import Symptom
+from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
+from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
 _REFRESH = 300.0
-"""Seconds between saves of `Chart.watched_at`."""
+"""Seconds between saves of `HealingState.watched_at`."""
 _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Chart:
+class HealingState:
     """What has been done for one job. It outlives runners and incarnations."""
 
     watched: int | None = None
@@ -50,7 +50,7 @@ class Chart:
         """If the job is down, that may be our doing, whatever its incarnation."""
         return self.recovering or self.moving
 
-    def shifted(self, seconds: float) -> Chart:
+    def shifted(self, seconds: float) -> HealingState:
         """On the ticks of another boot."""
         return replace(
             self,
@@ -61,64 +61,72 @@ class Chart:
             slow_trees={tree: at + seconds for tree, at in self.slow_trees.items()},
         )
 
-    def counted(self, what: str) -> Chart:
+    def with_count(self, what: str) -> HealingState:
         return replace(self, counts={**self.counts, what: self.counts.get(what, 0) + 1})
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class Blocker:
     """Why nothing is done."""
 
     code: str
     message: str
 
 
-def seen_whole(chart: Chart, incarnation: int, rules: Recover, now: float) -> Chart:
+def note_all_running(chart: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
     """Every tree runs."""
     tries = chart.tries if now - chart.tried_at < rules.reset_after.total_seconds() else 0
-    return still_watched(replace(chart, watched=incarnation, recovering=False, tries=tries), now)
+    return refresh_watch(replace(chart, watched=incarnation, recovering=False, tries=tries), now)
 
 
-def still_watched(chart: Chart, now: float) -> Chart:
+def refresh_watch(chart: HealingState, now: float) -> HealingState:
     return chart if now - chart.watched_at < _REFRESH else replace(chart, watched_at=now)
 
 
-def recovery_hold(chart: Chart, incarnation: int, rules: Recover, now: float) -> Hold | None:
+def recovery_blocker(
+    chart: HealingState, incarnation: int, rules: RecoverConfig, now: float
+) -> Blocker | None:
     """What forbids recovering a job that has lost nodes."""
     if chart.recovering and chart.tries >= rules.tries:
-        return Hold("out-of-tries", f"it is still down after {chart.tries} tries")
+        return Blocker("out-of-tries", f"it is still down after {chart.tries} tries")
     if chart.watched != incarnation and not chart.unfinished:
-        return Hold("not-watched", "it was not running under this policy when it lost them")
+        return Blocker("not-watched", "it was not running under this policy when it lost them")
     if chart.tries >= rules.tries:
-        return Hold("out-of-tries", f"it has used its {rules.tries} tries without staying up")
+        return Blocker("out-of-tries", f"it has used its {rules.tries} tries without staying up")
     if now - chart.watched_at > HOUR + _REFRESH:
-        return Hold("not-watched", "no runner has watched it for over an hour; it may have ended since")
+        return Blocker("not-watched", "no runner has watched it for over an hour; it may have ended since")
     return None
 
 
-def keeps_nodes(chart: Chart, now: float) -> bool:
+def reserves_nodes(chart: HealingState, now: float) -> bool:
     """Whether a recovery may still need the job's nodes, which look idle once its ranks have crashed."""
     return (chart.watched is not None or chart.unfinished) and now - chart.watched_at <= HOUR + _REFRESH
 
 
-def retry_at(chart: Chart) -> float:
+def retry_at(chart: HealingState) -> float:
     """The earliest time for the next try."""
     wait = min(_FIRST_RETRY * 4.0 ** min(chart.tries - 1, 8), _LAST_RETRY)
     return chart.tried_at + (wait if chart.recovering else 0.0)
 
 
-def begin_recovery(chart: Chart, now: float) -> Chart:
+def begin_recovery(chart: HealingState, now: float) -> HealingState:
     return replace(chart, tries=chart.tries + 1, tried_at=now, recovering=True)
 
 
-def shun(chart: Chart, nodes: Iterable[str], now: float) -> Chart:
+def quarantine(chart: HealingState, nodes: Iterable[str], now: float) -> HealingState:
     """The job has left these nodes as sick."""
-    return replace(chart, left={n: chart.left[n] for n in shunned(chart, now)} | dict.fromkeys(nodes, now))
+    return replace(
+        chart, left={n: chart.left[n] for n in quarantined_nodes(chart, now)} | dict.fromkeys(nodes, now)
+    )
 
 
-def to_leave(
-    chart: Chart, symptoms: Sequence[Symptom], nodes: Sequence[str], rules: Migrate, now: float
-) -> list[str] | Hold:
+def nodes_to_migrate_from(
+    chart: HealingState,
+    symptoms: Sequence[HealthIssue],
+    nodes: Sequence[str],
+    rules: MigrateConfig,
+    now: float,
+) -> list[str] | Blocker:
     """The nodes to leave now.
 
     :param symptoms: of the job's nodes; at least one.
@@ -128,32 +136,34 @@ def to_leave(
     movable = [s for s in symptoms if s.node not in doomed or s.sign == "command"]
     if not movable:
         fix = f"`recover --broken {','.join(sorted(doomed))}` rolls the job back onto spares"
-        return Hold("gpu-failed", f"the GPU's state can't be saved; {fix}")
+        return Blocker("gpu-failed", f"the GPU's state can't be saved; {fix}")
     again = {
         n for tree, n in enumerate(nodes) if now - chart.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY
     }
     sources = list(dict.fromkeys(s.node for s in movable if s.sign != "slow" or s.node not in again))
     if not sources:
-        return Hold(
+        return Blocker(
             "slow-again", "these ranks were slow on their last node too; look for the cause in the job"
         )
-    if moves_left(chart, rules, now) == 0:
-        return Hold("out-of-moves", f"its budget of moves is spent (per_hour: {rules.per_hour})")
+    if migrations_left(chart, rules, now) == 0:
+        return Blocker("out-of-moves", f"its budget of moves is spent (per_hour: {rules.per_hour})")
     if chart.moves and now - chart.moves[-1] < rules.cool_down.total_seconds():
-        return Hold("cool-down", f"the last attempt was less than {rules.cool_down} ago")
+        return Blocker("cool-down", f"the last attempt was less than {rules.cool_down} ago")
     return sources
 
 
-def moves_left(chart: Chart, rules: Migrate, now: float) -> int:
+def migrations_left(chart: HealingState, rules: MigrateConfig, now: float) -> int:
     return max(0, rules.per_hour - sum(now - at < HOUR for at in chart.moves))
 
 
-def begin_move(chart: Chart, now: float) -> Chart:
+def begin_migration(chart: HealingState, now: float) -> HealingState:
     moves = [*(at for at in chart.moves if now - at < HOUR), now]
     return replace(chart, moves=moves, moving=True, watched_at=now)
 
 
-def end_move(chart: Chart, left: Sequence[Symptom], nodes: Sequence[str], now: float) -> Chart:
+def end_migration(
+    chart: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
+) -> HealingState:
     """The cool-down begins now.
 
     :param left: of the nodes that the job has left; empty if the attempt failed.
@@ -161,12 +171,14 @@ def end_move(chart: Chart, left: Sequence[Symptom], nodes: Sequence[str], now: f
     """
     slow = {s.node for s in left if s.sign == "slow"}
     return replace(
-        shun(chart, (s.node for s in left if s.sign != "drain"), now),  # the scheduler says when that ends
+        quarantine(
+            chart, (s.node for s in left if s.sign != "drain"), now
+        ),  # the scheduler says when that ends
         moves=[*chart.moves[:-1], now],
         slow_trees=chart.slow_trees | {str(tree): now for tree, node in enumerate(nodes) if node in slow},
     )
 
 
-def shunned(chart: Chart, now: float) -> set[str]:
+def quarantined_nodes(chart: HealingState, now: float) -> set[str]:
     """Nodes that are no spares yet: without load, a hot or slow node looks healthy."""
     return {node for node, at in chart.left.items() if now - at < HOUR}

@@ -14,40 +14,44 @@ from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.policy.config.rules import Job, Rules, assign, rules_of
-from cw_snapshot.coordinator.policy.healing.decisions import HOUR, Chart
-from cw_snapshot.coordinator.policy.healing.migration import Moving
-from cw_snapshot.coordinator.policy.healing.recovery import Recovering
-from cw_snapshot.coordinator.policy.healing.supervisor import Case, Shared, failure
-from cw_snapshot.coordinator.policy.jobs.discovery import movable_jobs
-from cw_snapshot.coordinator.policy.tasks import RealWork
+from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, assign_rules, rules_of
+from cw_snapshot.coordinator.policy.healing.decisions import HOUR, HealingState
+from cw_snapshot.coordinator.policy.healing.migration import AutoMigration
+from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
+from cw_snapshot.coordinator.policy.healing.supervisor import (
+    HealingContext,
+    JobSupervisor,
+    blocker_from_error,
+)
+from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
+from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.settings import Settings
 
-_BEAT = timedelta(seconds=0.5)
-_LIST = timedelta(seconds=2)
+_POLL_INTERVAL = timedelta(seconds=0.5)
+_LIST_INTERVAL = timedelta(seconds=2)
 _AFTER_ERROR = timedelta(seconds=5)
 
 
 class Healer:
-    def __init__(self, settings: Settings, shared: Shared) -> None:
+    def __init__(self, settings: Settings, shared: HealingContext) -> None:
         self._settings, self._shared = settings, shared
-        self._orders: tuple[PolicyDocument, RealWork] | None = None
+        self._orders: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
         """Jobs whose charts say that they are watched, and that have no case."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
-    def follow(self, document: PolicyDocument, work: RealWork) -> None:
+    def set_policy(self, document: PolicyDocument, work: CommandTaskExecutor) -> None:
         """Obey this policy file from now on."""
         self._orders = document, work
 
-    def healed_at(self, job: Job) -> float | None:
+    def healed_at(self, job: RunningJob) -> float | None:
         """The ticks at which this incarnation was last recovered or moved."""
         case = self._shared.cases.get(job.id)
         return case.healed[1] if case and case.healed and case.healed[0] == job.incarnation else None
 
-    def holds_takes(self, job: str) -> bool:
-        return job in self._shared.cases and self._shared.cases[job].holds_takes
+    def defers_takes(self, job: str) -> bool:
+        return job in self._shared.cases and self._shared.cases[job].defers_takes
 
     @property
     def active(self) -> bool:
@@ -60,77 +64,81 @@ class Healer:
         try:
             while True:
                 with suppress(Exception):  # the runner reports that jobs can't be listed
-                    await self._list()
-                await asyncio.sleep(_LIST.total_seconds())
+                    await self._update_supervisors()
+                await asyncio.sleep(_LIST_INTERVAL.total_seconds())
         finally:
             for case in self._shared.cases.values():
                 case.open = False
             await asyncio.gather(*self._tasks)
 
-    async def _list(self) -> None:
+    async def _update_supervisors(self) -> None:
         assert self._orders is not None
         (document, work), cases = self._orders, self._shared.cases
         wanted = {}
         if self._left is None:
-            self._left = set(await asyncio.to_thread(self._watched, self._shared.charts.names()))
+            self._left = set(await asyncio.to_thread(self._supervised_states, self._shared.charts.names()))
         left = set(self._left)
-        if any(rules.heals for rules in rules_of(document).values()):
-            jobs = await asyncio.to_thread(movable_jobs, self._settings, self._shared.over, {*left, *cases})
-            wanted = {job: rules for job, rules in assign(document, jobs).items() if rules.heals}
+        if any(rules.heals_jobs for rules in rules_of(document).values()):
+            jobs = await asyncio.to_thread(healable_jobs, self._settings, self._shared.over, {*left, *cases})
+            wanted = {job: rules for job, rules in assign_rules(document, jobs).items() if rules.heals_jobs}
         for job in cases.keys() - wanted.keys():
             cases[job].open = False
         for job, rules in wanted.items():
             if job not in cases:
-                cases[job] = self._open(job, rules, work)
-                self._tasks.add(task := asyncio.create_task(self._attend(cases[job])))
+                cases[job] = self._new_supervisor(job, rules, work)
+                self._tasks.add(task := asyncio.create_task(self._supervise(cases[job])))
                 task.add_done_callback(self._tasks.discard)
             cases[job].rules, cases[job].work = rules, work
-        self._sweep(left - cases.keys())
+        self._mark_unsupervised(left - cases.keys())
         self._left -= left
 
-    def _watched(self, jobs: Iterable[str]) -> dict[str, Chart]:
+    def _supervised_states(self, jobs: Iterable[str]) -> dict[str, HealingState]:
         found, now = {}, self._shared.now()
         for job in jobs:
             with suppress(Exception):  # a damaged chart is reported when its job is healed
-                if (chart := self._shared.charts.of(job, now)).watched is not None or chart.unfinished:
+                if (chart := self._shared.charts.load(job, now)).watched is not None or chart.unfinished:
                     found[job] = chart
         return found
 
-    def _sweep(self, jobs: Iterable[str]) -> None:
+    def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
         """What happens to a job while no policy heals it is not made up for later."""
         charts, now = self._shared.charts, self._shared.now()
-        for job, chart in self._watched(jobs).items():
+        for job, chart in self._supervised_states(jobs).items():
             with suppress(Exception):
                 charts.save(job, replace(chart, watched=None, recovering=False, moving=False), now)
 
-    def _open(self, job: str, rules: Rules, work: RealWork) -> Case:
+    def _new_supervisor(self, job: str, rules: JobRules, work: CommandTaskExecutor) -> JobSupervisor:
         # gRPC takes as much memory as all the rest of a runner.
-        from cw_snapshot.coordinator.policy.healing.health_checker import Examiner
+        from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 
-        case = Case(job, rules, work, Examiner(self._settings, self._read_at), self._shared, Chart())
+        case = JobSupervisor(
+            job, rules, work, HealthChecker(self._settings, self._read_at), self._shared, HealingState()
+        )
         try:
-            case.chart = self._shared.charts.of(job, self._shared.now())
+            case.chart = self._shared.charts.load(job, self._shared.now())
         except Exception as error:
-            case.tell(f"its budget of moves counts as spent for an hour: {error}")
-            case.record(Chart(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1)))
+            case.log(f"its budget of moves counts as spent for an hour: {error}")
+            case.save_state(
+                HealingState(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
+            )
         return case
 
-    async def _attend(self, case: Case) -> None:
-        recovering = Recovering(case)
+    async def _supervise(self, case: JobSupervisor) -> None:
+        recovering = AutoRecovery(case)
         await asyncio.gather(
-            _repeat(case, recovering.look, "node loss"),
-            _repeat(case, recovering.arm, "lease"),
-            _repeat(case, Moving(case).look, "sick node"),
-            _repeat(case, partial(_announce, case)),
+            _repeat(case, recovering.poll, "node loss"),
+            _repeat(case, recovering.arm_lease, "lease"),
+            _repeat(case, AutoMigration(case).poll, "sick node"),
+            _repeat(case, partial(_send_events, case)),
             return_exceptions=True,
         )
-        await _announce(case)
-        await case.ask(case.examiner.close)
+        await _send_events(case)
+        await case.in_thread(case.examiner.close)
         del self._shared.cases[case.job]
         self._left = {*(self._left or ()), case.job}
 
 
-async def _repeat(case: Case, step: Callable[[], Awaitable[None]], why: str = "") -> None:
+async def _repeat(case: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
     """:param why: for the event that says that the step fails."""
     failed_at = case.ticks
     while case.open:
@@ -138,15 +146,15 @@ async def _repeat(case: Case, step: Callable[[], Awaitable[None]], why: str = ""
             await step()
         except Exception as error:  # not even a defect may end the watch
             if case.ticks - failed_at > HOUR:  # news again
-                case.forget(repr(step))
-            hold, failed_at = failure(error), case.ticks
-            new = case.tell_once(repr(step), f"healing is held up ({hold.code}): {hold.message}", hold.code)
+                case.reset_log_topics(repr(step))
+            hold, failed_at = blocker_from_error(error), case.ticks
+            new = case.log_once(repr(step), f"healing is held up ({hold.code}): {hold.message}", hold.code)
             if new and why and (case.whole or case.chart.watched is not None):
                 case.announce_error(why, hold, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
-        await asyncio.sleep(_BEAT.total_seconds())
+        await asyncio.sleep(_POLL_INTERVAL.total_seconds())
 
 
-async def _announce(case: Case) -> None:
+async def _send_events(case: JobSupervisor) -> None:
     while not case.events.empty():
-        await case.work.announce(case.job, case.rules, *case.events.get_nowait())
+        await case.work.send_event(case.job, case.rules, *case.events.get_nowait())

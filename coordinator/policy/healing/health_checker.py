@@ -12,28 +12,33 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all
-from cw_snapshot.coordinator.diagnostics.stragglers import Verdict, Watch
-from cw_snapshot.coordinator.policy.config.model import Migrate
-from cw_snapshot.coordinator.policy.healing.health_issues import Readings, Symptom, of_readings, unchecked
+from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
+from cw_snapshot.coordinator.policy.config.model import MigrateConfig
+from cw_snapshot.coordinator.policy.healing.health_issues import (
+    HealthIssue,
+    SensorReadings,
+    issues_from_readings,
+    unchecked_warnings,
+)
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.operation_records import by_age, read_record
-from cw_snapshot.coordinator.recovery.node_survey import census, lost_nodes, undecided
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
+from cw_snapshot.coordinator.recovery.node_survey import lost_nodes, survey_nodes, undecided_migration_nodes
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 
-_PROMPT = timedelta(seconds=0.5)
+_FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
 """A slower answer on an open connection is reason for a closer look."""
-_STAY = timedelta(minutes=5)
+_XID_LISTEN_MARGIN = timedelta(minutes=5)
 """Agents listen for Xids this long after the next question is due."""
 _SPARE_READINGS = 5
 """In each window."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pulse:
+class Liveness:
     """With no field set, the job is starting or moving, or its state is unclear."""
 
     whole: bool = False
@@ -45,15 +50,15 @@ class Pulse:
 
 
 @dataclass(slots=True)
-class Findings:
-    symptoms: list[Symptom] = field(default_factory=list)
+class HealthReport:
+    symptoms: list[HealthIssue] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     """Sensors that don't work."""
     unknown: set[str] = field(default_factory=set)
     """Nodes that could not be examined."""
 
 
-class Examiner:
+class HealthChecker:
     """For one job.
 
     :param read_at: when each node's sensors were last read, on the monotonic clock; shared by all jobs.
@@ -61,10 +66,10 @@ class Examiner:
 
     def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
         self._settings, self._read_at = settings, read_at
-        self._jobs = ClusterJobs(settings.state_dir)
+        self._jobs = ClusterJobStore(settings.state_dir)
         self._open = ExitStack()
         self._clients: dict[str, AgentClient] = {}
-        self._watch: tuple[object, Watch] | None = None
+        self._watch: tuple[object, StragglerMonitor] | None = None
         self._has_gpus = False
         """If so, a node without a working NVML is no spare."""
 
@@ -73,7 +78,7 @@ class Examiner:
             raise NoClusterError
         return Cluster.load(self._settings.cluster)
 
-    def record(self, job: str) -> ClusterJob | None:
+    def find_job(self, job: str) -> ClusterJob | None:
         return self._jobs.find(job)
 
     def is_locked(self, job: str) -> bool:
@@ -83,21 +88,21 @@ class Examiner:
         self._clients = {}
         self._open.close()
 
-    def pulse(self, job: ClusterJob) -> Pulse:
+    def liveness(self, job: ClusterJob) -> Liveness:
         """While the job is whole, this costs one call for each tree, on connections that stay open."""
-        if self._clients.keys() == set(job.nodes) and self._feel(job, _PROMPT).whole:
+        if self._clients.keys() == set(job.nodes) and self._poll_trees(job, _FAST_POLL_TIMEOUT).whole:
             if job.leaving:
-                self._jobs.stay(job)
-            return Pulse(whole=True)
+                self._jobs.clear_leaving(job)
+            return Liveness(whole=True)
         self.close()
         cluster = self._cluster()
         if lost := lost_nodes(self._jobs, job, cluster):
-            return Pulse(ended=True) if self._stopped_by_take(job) else Pulse(lost=lost)
+            return Liveness(ended=True) if self._stopped_by_take(job) else Liveness(lost=lost)
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
-        if not (found := self._feel(job, deadlines.SILENCE)).whole:
+        if not (found := self._poll_trees(job, deadlines.SILENCE)).whole:
             self.close()
             if job.stop_asked:  # its nodes may be gone
-                return Pulse(ended=True)
+                return Liveness(ended=True)
         return found
 
     def _stopped_by_take(self, job: ClusterJob) -> bool:
@@ -107,49 +112,57 @@ class Examiner:
             and record["begun"] >= job.started
             and record.get("options", {}).get("stop")
             and record.get("result", {}).get("snapshot") not in (None, "", job.restored_from)
-            for record in map(read_record, by_age(self._settings.state_dir))
+            for record in map(read_record, operations_by_age(self._settings.state_dir))
         )
 
-    def _feel(self, job: ClusterJob, limit: timedelta) -> Pulse:
+    def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
         calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
         ended = []
         for tree in ask_all(calls).values():
             if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
-                return Pulse()
+                return Liveness()
             if tree.state == wire.JobFacts.ENDED:
                 ended.append(tree.exit_code or tree.signal)
             elif tree.state != wire.JobFacts.RUNNING:
-                return Pulse()
+                return Liveness()
         if len(ended) < len(calls) and not any(ended):
-            return Pulse(whole=True)
-        if self._jobs.is_changing(job.id) or undecided(self._jobs, job.id) or self.record(job.id) != job:
-            return Pulse()
+            return Liveness(whole=True)
+        if (
+            self._jobs.is_changing(job.id)
+            or undecided_migration_nodes(self._jobs, job.id)
+            or self.find_job(job.id) != job
+        ):
+            return Liveness()
         stopped = job.stopped or job.stop_asked or 128 + signal.SIGTERM in ended  # also from another machine
-        return Pulse(
+        return Liveness(
             ended=not (any(ended) and set(job.leaving) & set(job.nodes)), failed=any(ended) and not stopped
         )
 
-    def arm(self, job: ClusterJob, term: timedelta) -> None:
-        leases.arm(self._jobs, job, self._cluster(), term)
+    def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
+        leases.add_lease(self._jobs, job, self._cluster(), term)
 
     def nodes(self) -> list[str]:
         return list(self._cluster().nodes)
 
-    def examine(
-        self, job: ClusterJob, nodes: Sequence[str], rules: Migrate, failed: bool = False
-    ) -> Findings:
+    def check_health(
+        self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig, failed: bool = False
+    ) -> HealthReport:
         """Ask the sensors and the scheduler about the job's nodes, or about spares.
 
-        :param failed: as in :func:`of_readings`.
+        :param failed: as in :func:`issues_from_readings`.
         """
-        found = Findings()
-        for node, answer in self._read(nodes, rules, listen=job.nodes).items():
+        found = HealthReport()
+        for node, answer in self._read_sensors(nodes, rules, listen=job.nodes).items():
             readings = (
-                Readings(problems=[answer.message], complete=False) if isinstance(answer, CwError) else answer
+                SensorReadings(problems=[answer.message], complete=False)
+                if isinstance(answer, CwError)
+                else answer
             )
-            found.symptoms += of_readings(node, readings, rules, spare=node not in job.nodes, failed=failed)
+            found.symptoms += issues_from_readings(
+                node, readings, rules, spare=node not in job.nodes, failed=failed
+            )
             found.problems += [
-                f"{node}: {problem}" for problem in (*readings.problems, *unchecked(readings, rules))
+                f"{node}: {problem}" for problem in (*readings.problems, *unchecked_warnings(readings, rules))
             ]
             if not readings.complete or (readings.problems and node not in job.nodes and self._has_gpus):
                 found.unknown.add(node)
@@ -161,49 +174,51 @@ class Examiner:
                 found.problems.append(error.message)
             else:
                 found.symptoms += [
-                    Symptom(node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}")
+                    HealthIssue(
+                        node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}"
+                    )
                     for node, state in states.items()
                     if state.draining and not state.off
                 ]
         return found
 
-    def _read(
-        self, nodes: Sequence[str], rules: Migrate, listen: Collection[str] = ()
-    ) -> dict[str, Readings | CwError]:
+    def _read_sensors(
+        self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()
+    ) -> dict[str, SensorReadings | CwError]:
         if not (sensors := [sign for sign in rules.on if sign in ("nic", "gpu")]):
             return {}
 
-        def read(client: AgentClient) -> Readings:
-            stay = (rules.every + _STAY).total_seconds() if client.node in listen else 0
+        def read(client: AgentClient) -> SensorReadings:
+            stay = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if client.node in listen else 0
             question = {"sensors": sensors, "window": rules.window.total_seconds(), "stay": stay}
-            return Readings.model_validate(client.ask("health", question))
+            return SensorReadings.model_validate(client.ask("health", question))
 
         self._read_at.update(dict.fromkeys(nodes, time.monotonic()))
         with self._cluster().connect(nodes) as clients:
             return ask_all({node: partial(read, client) for node, client in clients.items()})
 
-    def read_spares(self, named: Sequence[str], rules: Migrate) -> None:
+    def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
         """Counters tell nothing about a spare unless they were read before it is needed."""
         old = time.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
-        self._read([node for node in nodes if self._read_at.get(node, old) <= old], rules)
+        self._read_sensors([node for node in nodes if self._read_at.get(node, old) <= old], rules)
 
-    def straggler(self, job: ClusterJob) -> Verdict:
+    def straggler(self, job: ClusterJob) -> Straggler:
         placed = (job.incarnation, job.nodes)
         if self._watch is None or self._watch[0] != placed:
-            self._watch = placed, Watch(job, self._cluster())
-        return self._watch[1].look()
+            self._watch = placed, StragglerMonitor(job, self._cluster())
+        return self._watch[1].check()
 
-    def idle(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
+    def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
         """Nodes that answer and run no job, best first."""
         nodes = [node for node in named or self.nodes() if node not in job.nodes]
-        return census(job.id, self._cluster(), nodes).idle
+        return survey_nodes(job.id, self._cluster(), nodes).idle
 
-    def silent(self, job: ClusterJob) -> list[str]:
-        awake = census(job.id, self._cluster(), job.nodes).awake
+    def silent_nodes(self, job: ClusterJob) -> list[str]:
+        awake = survey_nodes(job.id, self._cluster(), job.nodes).awake
         return [node for node in dict.fromkeys(job.nodes) if node not in awake]
 
-    def choose(
+    def choose_spares(
         self, job: ClusterJob, count: int, healthy: Sequence[str], *, named: bool
     ) -> tuple[list[str], dict[str, str]]:
         """As many of these nodes as the scheduler would give, up to `count`, and what is wrong with named

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 
 from pydantic import BaseModel
 
-from cw_snapshot.coordinator.policy.config.model import Migrate, Sign
+from cw_snapshot.coordinator.policy.config.model import HealthSignal, MigrateConfig
 
 # From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
 _WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
@@ -47,13 +47,13 @@ _ACTIONS = {
 """nvmlDeviceGpuRecoveryAction_t. 5 concerns a whole IMEX domain, not this node."""
 _END_PEER_TRAFFIC = 3
 """The only one of them that is no reset or reboot."""
-_LASTING = 30.0
+_PERSISTENT_SECONDS = 30.0
 """Seconds after which a missing carrier or a silent driver is no hiccup."""
-_SLOW_VERDICTS = 3
+_MIN_SLOW_REPORTS = 3
 _BOM = "\ufeff"
 
 
-class Nic(BaseModel):
+class NicReading(BaseModel):
     name: str
     flaps: int = 0
     errors: int = 0
@@ -61,7 +61,7 @@ class Nic(BaseModel):
     down_for: float | None = None
 
 
-class Gpu(BaseModel):
+class GpuReading(BaseModel):
     index: int
     lost: bool = False
     remap_pending: bool = False
@@ -78,20 +78,20 @@ class Gpu(BaseModel):
     """Of the last hour."""
 
 
-class Readings(BaseModel):
+class SensorReadings(BaseModel):
     """An agent's answer. Durations are in seconds."""
 
-    nics: list[Nic] = []
-    gpus: list[Gpu] = []
+    nics: list[NicReading] = []
+    gpus: list[GpuReading] = []
     driver_silent_for: float = 0.0
     problems: list[str] = []
     complete: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class Symptom:
+class HealthIssue:
     node: str
-    sign: Sign
+    sign: HealthSignal
     evidence: str
     fatal: bool = False
     """A GPU's state is gone or out of reach: too late to move."""
@@ -100,30 +100,30 @@ class Symptom:
         return f"{self.node} ({self.sign}): {self.evidence}"
 
 
-def of_readings(
-    node: str, readings: Readings, rules: Migrate, *, spare: bool = False, failed: bool = False
-) -> Iterator[Symptom]:
+def issues_from_readings(
+    node: str, readings: SensorReadings, rules: MigrateConfig, *, spare: bool = False, failed: bool = False
+) -> Iterator[HealthIssue]:
     """:param spare: a spare must have its carriers now, and not only most of the time.
     :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
     """
     window = f"{rules.window.total_seconds() / 60:g} min"
     for nic in readings.nics:
-        if not _watched(nic.name, rules):
+        if not _is_monitored(nic.name, rules):
             continue
         if nic.flaps >= rules.nic_flaps:
-            yield Symptom(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
+            yield HealthIssue(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
         if nic.errors >= rules.nic_errors:
-            yield Symptom(node, "nic", f"{nic.name} had {nic.errors} errors within {window}")
-        if nic.down_for is not None and (spare or nic.down_for >= _LASTING):
-            yield Symptom(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
-    if readings.driver_silent_for >= _LASTING:
-        yield Symptom(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
+            yield HealthIssue(node, "nic", f"{nic.name} had {nic.errors} errors within {window}")
+        if nic.down_for is not None and (spare or nic.down_for >= _PERSISTENT_SECONDS):
+            yield HealthIssue(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
+    if readings.driver_silent_for >= _PERSISTENT_SECONDS:
+        yield HealthIssue(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
     for gpu in readings.gpus:
-        for what, fatal in _of_gpu(gpu, rules, window, failed):
-            yield Symptom(node, "gpu", f"GPU {gpu.index}: {what}", fatal)
+        for what, fatal in _gpu_issues(gpu, rules, window, failed):
+            yield HealthIssue(node, "gpu", f"GPU {gpu.index}: {what}", fatal)
 
 
-def unchecked(readings: Readings, rules: Migrate) -> Iterator[str]:
+def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterator[str]:
     """A warning for each check that the node's driver gives no numbers for."""
     gpus = [gpu for gpu in readings.gpus if not gpu.lost]
     if blind := [str(gpu.index) for gpu in gpus if gpu.no_temperature]:
@@ -133,13 +133,15 @@ def unchecked(readings: Readings, rules: Migrate) -> Iterator[str]:
         yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no limit; set `gpu_temperature`"
 
 
-def _watched(name: str, rules: Migrate) -> bool:
+def _is_monitored(name: str, rules: MigrateConfig) -> bool:
     if rules.nics is None:
         return not name.startswith("mgmt")
     return any(fnmatchcase(name, pattern) for pattern in rules.nics)
 
 
-def _of_gpu(gpu: Gpu, rules: Migrate, window: str, failed: bool) -> Iterator[tuple[str, bool]]:
+def _gpu_issues(
+    gpu: GpuReading, rules: MigrateConfig, window: str, failed: bool
+) -> Iterator[tuple[str, bool]]:
     if gpu.lost:
         yield "the driver has lost it", True
     for xid in gpu.xids:
@@ -159,16 +161,16 @@ def _of_gpu(gpu: Gpu, rules: Migrate, window: str, failed: bool) -> Iterator[tup
         yield f"the driver asks for {_ACTIONS[gpu.action]}", failed and gpu.action != _END_PEER_TRAFFIC
 
 
-def of_command(printed: str, nodes: Collection[str]) -> Iterator[Symptom]:
+def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
     """Read lines of `NODE [REASON]`. Other lines are ignored: one list may serve several clusters."""
     for line in printed.replace(_BOM, "").splitlines():
         node, *words = line.split() or [""]
         if node in nodes:
             reason = "".join(filter(str.isprintable, " ".join(words)))[:200]
-            yield Symptom(node, "command", reason or "the health command names it")
+            yield HealthIssue(node, "command", reason or "the health command names it")
 
 
-def near_misses(printed: str, nodes: Collection[str]) -> Iterator[str]:
+def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[str]:
     """A warning for each node that a line almost names. We don't guess: `n1: ok` may mean the opposite."""
     by_stem, found = {_stem(node): node for node in nodes}, dict[str, str]()
     for line in printed.replace(_BOM, "").splitlines():
@@ -186,7 +188,7 @@ def _stem(word: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Streak:
+class SlowStreak:
     """The verdicts in a row that named one node as slow. Times are ticks."""
 
     node: str | None = None
@@ -194,10 +196,10 @@ class Streak:
     last: float = 0.0
     count: int = 0
 
-    def after(self, node: str | None, now: float) -> Streak:
+    def extended(self, node: str | None, now: float) -> SlowStreak:
         if node != self.node:
-            return Streak(node, now, now, 1)
-        return Streak(node, self.first, now, self.count + 1)
+            return SlowStreak(node, now, now, 1)
+        return SlowStreak(node, self.first, now, self.count + 1)
 
-    def lasts(self, rules: Migrate) -> bool:
-        return self.count >= _SLOW_VERDICTS and self.last - self.first >= rules.slow_for.total_seconds()
+    def is_persistent(self, rules: MigrateConfig) -> bool:
+        return self.count >= _MIN_SLOW_REPORTS and self.last - self.first >= rules.slow_for.total_seconds()

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from cw_snapshot.coordinator.policy.healing.decisions import Chart
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+from cw_snapshot.coordinator.policy.healing.decisions import HealingState
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
 
 SCHEMA = "cw-snapshot/policy-healing/1"
 
 
-class Charts:
+class HealingStateStore:
     """:param boot: the boot id. Only across boots does the wall clock count."""
 
     def __init__(self, state_dir: Path, boot: str) -> None:
@@ -24,21 +24,21 @@ class Charts:
     def names(self) -> list[str]:
         return sorted(path.stem for path in self._folder.glob("*.json"))
 
-    def of(self, job: str, now: Now) -> Chart:
+    def load(self, job: str, now: Instant) -> HealingState:
         """:raises StateDamagedError: the document is unreadable."""
         path = self._folder / f"{job}.json"
         if (document := read_json(path)) is None:
-            return Chart()
+            return HealingState()
         try:
             if document["schema"] != SCHEMA:
                 raise ValueError(f"its schema is {document['schema']}")
-            chart = TypeAdapter(Chart).validate_python(document["chart"])
+            chart = TypeAdapter(HealingState).validate_python(document["chart"])
             if document["boot"] == self._boot:
                 return chart
             return chart.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
         except (KeyError, TypeError, ValueError) as error:
             raise StateDamagedError(path=path, why=str(error)) from error
 
-    def save(self, job: str, chart: Chart, now: Now) -> None:
+    def save(self, job: str, chart: HealingState, now: Instant) -> None:
         document = {"schema": SCHEMA, "boot": self._boot, **now._asdict(), "chart": asdict(chart)}
-        write_json(make_private(self._folder) / f"{job}.json", document)
+        write_json(make_private_dir(self._folder) / f"{job}.json", document)

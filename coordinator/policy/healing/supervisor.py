@@ -10,33 +10,37 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from cw_snapshot.coordinator.policy.config.model import Migrate
-from cw_snapshot.coordinator.policy.config.rules import Rules
+from cw_snapshot.coordinator.policy.config.model import MigrateConfig
+from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.healing import decisions
-from cw_snapshot.coordinator.policy.healing.decisions import Chart, Hold
-from cw_snapshot.coordinator.policy.healing.health_issues import Symptom, near_misses, of_command
-from cw_snapshot.coordinator.policy.healing.state_store import Charts
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.tasks import RealWork
+from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
+from cw_snapshot.coordinator.policy.healing.health_issues import (
+    HealthIssue,
+    issues_from_command,
+    misspelled_node_warnings,
+)
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
-    from cw_snapshot.coordinator.policy.healing.health_checker import Examiner, Findings
+    from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
+    from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, HealthReport
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _THREADS = 256
 """Started only when needed. Calls that wait for dead nodes must not hold up those of other jobs."""
-_UNHURRIED = 4
+_BACKGROUND_QUERIES = 4
 """Asked about all old jobs at once, agents answer so late that they count as silent."""
 
 
-def failure(error: Exception) -> Hold:
+def blocker_from_error(error: Exception) -> Blocker:
     if isinstance(error, CwError):
-        return Hold(error.code, "; ".join([error.message, *error.evidence]))
-    return Hold("internal", f"{type(error).__name__}: {error}")
+        return Blocker(error.code, "; ".join([error.message, *error.evidence]))
+    return Blocker("internal", f"{type(error).__name__}: {error}")
 
 
 def _reasons(unfit: Mapping[str, str]) -> list[str]:
@@ -44,34 +48,34 @@ def _reasons(unfit: Mapping[str, str]) -> list[str]:
 
 
 @dataclass(slots=True)
-class Shared:
+class HealingContext:
     """By all jobs of a runner."""
 
-    charts: Charts
+    charts: HealingStateStore
     tell: Callable[[str], None]
-    now: Callable[[], Now] = Now.read
+    now: Callable[[], Instant] = Instant.now
     on_healed: Callable[[], None] = lambda: None
-    cases: dict[str, Case] = field(default_factory=dict)
+    cases: dict[str, JobSupervisor] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
     """Spares to which a job is on its way."""
     over: dict[str, ClusterJob] = field(default_factory=dict)
     """Records of jobs that have ended. They are kept for ever, so nobody asks the nodes about them again."""
-    unhurried: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_UNHURRIED))
+    unhurried: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES))
     """For questions about jobs that are not known to run."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
 
 
 @dataclass(slots=True)
-class Case:
+class JobSupervisor:
     """One job under a policy that heals."""
 
     job: str
-    rules: Rules
-    work: RealWork
-    examiner: Examiner
-    shared: Shared
-    chart: Chart
+    rules: JobRules
+    work: CommandTaskExecutor
+    examiner: HealthChecker
+    shared: HealingContext
+    chart: HealingState
     open: bool = True
     """False once no such policy selects it. What is under way still finishes."""
     nodes: Sequence[str] = ()
@@ -81,8 +85,8 @@ class Case:
     queued_at: float | None = None
     """Since when a move has waited for the job's lock."""
     lost: Sequence[str] = ()
-    symptoms: Sequence[Symptom] = ()
-    straggler: Verdict | None = None
+    symptoms: Sequence[HealthIssue] = ()
+    straggler: Straggler | None = None
     healed: tuple[int, float] | None = None
     """The incarnation after the last recovery or move, and the ticks."""
     failed_on: dict[str, float] = field(default_factory=dict)
@@ -90,53 +94,53 @@ class Case:
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
     """For hooks and the webhook, which must not delay a recovery."""
     _said: dict[str, object] = field(default_factory=dict)
-    _named: list[Symptom] = field(default_factory=list)
+    _named: list[HealthIssue] = field(default_factory=list)
 
     @property
     def ticks(self) -> float:
         return self.shared.now().ticks
 
     @property
-    def holds_takes(self) -> bool:
+    def defers_takes(self) -> bool:
         """A scheduled take would only fail, or get the lock that the healing needs."""
         return self.acting > 0 or self.queued_at is not None
 
-    async def ask(self, call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
+    async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
 
-    def record(self, chart: Chart) -> bool:
+    def save_state(self, chart: HealingState) -> bool:
         """Replace the chart; returns whether it is on disk."""
         if chart != self.chart or "chart" in self._said:
             self.chart = chart
             try:
                 self.shared.charts.save(self.job, chart, self.shared.now())
             except (CwError, OSError) as error:
-                self.tell_once("chart", f"its recoveries and moves can't be recorded: {error}")
+                self.log_once("chart", f"its recoveries and moves can't be recorded: {error}")
                 return False
-            self.forget("chart")
+            self.reset_log_topics("chart")
         return True
 
-    def tell(self, line: str) -> None:
+    def log(self, line: str) -> None:
         self.shared.tell(f"{self.job}: {line}")
 
-    def tell_once(self, topic: str, line: str, gist: object = None) -> bool:
+    def log_once(self, topic: str, line: str, gist: object = None) -> bool:
         """Log a line unless the topic's last one had the same gist; returns whether it was new."""
         if new := self._said.get(topic) != (gist or line):
             self._said[topic] = gist or line
-            self.tell(line)
+            self.log(line)
         return new
 
-    def forget(self, *topics: str) -> None:
+    def reset_log_topics(self, *topics: str) -> None:
         for topic in topics:
             self._said.pop(topic, None)
 
-    def alarm(self, why: str, what: str, hold: Hold, evidence: Sequence[str]) -> None:
+    def alert(self, why: str, what: str, hold: Blocker, evidence: Sequence[str]) -> None:
         """Log and announce a failure or refusal, unless it only repeats the last."""
-        if self.tell_once(why, f"{what} ({hold.code}): {hold.message}", hold.code):
+        if self.log_once(why, f"{what} ({hold.code}): {hold.message}", hold.code):
             self.announce_error(why, hold, evidence)
 
-    def announce_error(self, why: str, hold: Hold, evidence: Sequence[str]) -> None:
+    def announce_error(self, why: str, hold: Blocker, evidence: Sequence[str]) -> None:
         more = {"code": hold.code, "message": hold.message, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, more))
 
@@ -145,49 +149,53 @@ class Case:
         self.nodes, self.healed = job.nodes, (job.incarnation, self.ticks)
         self.shared.on_healed()
 
-    def succeeded(self, why: str, evidence: Sequence[str], command: str, report: Any) -> None:
+    def report_success(self, why: str, evidence: Sequence[str], command: str, report: Any) -> None:
         for note in report.get("notes", ()):
-            self.tell(f"note: {note}")
+            self.log(f"note: {note}")
         self.events.put_nowait(("healed", why, {"evidence": list(evidence), command: report}))
-        if job := self.examiner.record(self.job):
+        if job := self.examiner.find_job(self.job):
             self.note_healed(job)
             if self.rules.recover:  # the next node may die before we look again
-                self.record(decisions.seen_whole(self.chart, job.incarnation, self.rules.recover, self.ticks))
+                self.save_state(
+                    decisions.note_all_running(self.chart, job.incarnation, self.rules.recover, self.ticks)
+                )
 
-    async def examine(self, job: ClusterJob, nodes: Sequence[str], rules: Migrate) -> Findings:
+    async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
         """All signs but `slow`. While the health command fails, its last answer stands."""
-        found = await self.ask(self.examiner.examine, job, nodes, rules)
+        found = await self.in_thread(self.examiner.check_health, job, nodes, rules)
         if rules.command and nodes:
-            ended = await self.work.hook(rules.command, self.rules, {"job": job.id, "nodes": list(nodes)})
+            ended = await self.work.run_hook(rules.command, self.rules, {"job": job.id, "nodes": list(nodes)})
             if ended.code or ended.timed_out:
                 found.problems.append(f"the health command failed ({ended.error}): {ended.message}")
             else:
                 others = [symptom for symptom in self._named if symptom.node not in nodes]
-                self._named = [*others, *of_command(ended.printed, set(nodes))]
-                found.problems += near_misses(ended.printed, set(nodes))
+                self._named = [*others, *issues_from_command(ended.printed, set(nodes))]
+                found.problems += misspelled_node_warnings(ended.printed, set(nodes))
             found.symptoms += [symptom for symptom in self._named if symptom.node in nodes]
         return found
 
     async def check_spares(self, job: ClusterJob) -> None:
         try:
-            mistakes = await self.ask(self.examiner.check_spares, job, self.rules.spares)
+            mistakes = await self.in_thread(self.examiner.check_spares, job, self.rules.spares)
         except CwError as error:
-            mistakes = [failure(error).message]
+            mistakes = [blocker_from_error(error).message]
         if mistakes:
-            self.tell_once("mistakes", f"warning: {'; '.join(mistakes)}")
+            self.log_once("mistakes", f"warning: {'; '.join(mistakes)}")
         else:
-            self.forget("mistakes")
+            self.reset_log_topics("mistakes")
 
-    async def spares(self, job: ClusterJob, count: int) -> tuple[list[str], Hold]:
+    async def choose_spares(self, job: ClusterJob, count: int) -> tuple[list[str], Blocker]:
         """Up to `count` healthy spares, and what to say if they are too few. Reserve them at once."""
         named, asked = self.rules.spares, self.ticks
-        idle = await self.ask(self.examiner.idle, job, named)
+        idle = await self.in_thread(self.examiner.idle_nodes, job, named)
         unfit = {node: "is busy, silent or not in the cluster" for node in named if node not in idle}
         for case in self.shared.cases.values():
-            left = decisions.shunned(case.chart, self.ticks)
+            left = decisions.quarantined_nodes(case.chart, self.ticks)
             unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
         if self.rules.migrate:
-            found = await self.examine(job, [node for node in idle if node not in unfit], self.rules.migrate)
+            found = await self.check_health(
+                job, [node for node in idle if node not in unfit], self.rules.migrate
+            )
             unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")
             unfit |= {symptom.node: f"is sick: {symptom.evidence}" for symptom in found.symptoms}
         async with self.shared.choosing:
@@ -197,20 +205,26 @@ class Case:
                     unfit |= {node: f"belongs to job {case.job}" for node in case.nodes if node in idle}
             healthy = sorted((n for n in idle if n not in unfit), key=lambda n: self.failed_on.get(n, 0.0))
             try:
-                chosen, out = await self.ask(self.examiner.choose, job, count, healthy, named=bool(named))
+                chosen, out = await self.in_thread(
+                    self.examiner.choose_spares, job, count, healthy, named=bool(named)
+                )
             except CwError as error:
-                return [], Hold(error.code, "; ".join([failure(error).message, *_reasons(unfit)]))
+                return [], Blocker(
+                    error.code, "; ".join([blocker_from_error(error).message, *_reasons(unfit)])
+                )
         unfit |= out
         why = _reasons(unfit)
         if chosen and why:
-            self.tell_once("spares", f"passing over spares: {'; '.join(why)}", sorted(unfit))
+            self.log_once("spares", f"passing over spares: {'; '.join(why)}", sorted(unfit))
         why = why or ["every other node is busy or silent"]
-        return chosen, Hold("no-spares", "; ".join([f"{count} needed, {len(chosen)} healthy and free", *why]))
+        return chosen, Blocker(
+            "no-spares", "; ".join([f"{count} needed, {len(chosen)} healthy and free", *why])
+        )
 
     def _needs_nodes(self, since: float) -> bool:
         """Whether its nodes are taken, even if they were idle at these ticks."""
         arrived = self.healed is not None and self.healed[1] >= since
-        return self.acting > 0 or arrived or decisions.keeps_nodes(self.chart, self.ticks)
+        return self.acting > 0 or arrived or decisions.reserves_nodes(self.chart, self.ticks)
 
     @contextmanager
     def reserve(self, spares: Collection[str]) -> Iterator[None]:

@@ -7,33 +7,33 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
-from cw_snapshot.coordinator.policy.config.rules import Job
-from cw_snapshot.coordinator.policy.jobs.isolation import checked, failing_alone
-from cw_snapshot.coordinator.policy.jobs.pods import PodFacts
-from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, readable
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
+from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
+from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 
-Tell = Callable[[str], None]
-Over = Mapping[str, ClusterJob]
+Log = Callable[[str], None]
+EndedJobs = Mapping[str, ClusterJob]
 """The records of jobs that are known to have ended."""
 
 
 def running_jobs(
     settings: Settings,
-    now: Now,
-    tell: Tell,
-    ends: Ends,
-    pods: PodFacts | None = None,
-    takes: CachedTakes | None = None,
-    over: Over | None = None,
-) -> list[Job]:
+    now: Instant,
+    tell: Log,
+    ends: AllocationEndTimes,
+    pods: PodTracker | None = None,
+    takes: RecoverableTakes | None = None,
+    over: EndedJobs | None = None,
+) -> list[RunningJob]:
     """Jobs of this node, and those on several nodes that were started from here.
 
     :param tell: called with the problem of any one job; the search continues.
@@ -41,28 +41,28 @@ def running_jobs(
     :param takes: knows which snapshots are only in the caches.
     """
     found = [
-        *_of_node(JobStore(settings.state_dir), tell),
-        *_of_nodes(settings, now, tell, takes, over or {}),
+        *_local_jobs(JobStore(settings.state_dir), tell),
+        *_cluster_jobs(settings, now, tell, takes, over or {}),
     ]
-    found = (pods or PodFacts()).add_to(found, tell)
-    return [replace(job, limit=ends.of(job.labels, job.limit)) for job in found]
+    found = (pods or PodTracker()).annotate(found, tell)
+    return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
 
 
-def movable_jobs(settings: Settings, over: Over, watched: Collection[str] = ()) -> list[Job]:
+def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] = ()) -> list[RunningJob]:
     """Jobs on a cluster's nodes that may run; no pods. Asks no node.
 
     The newest come first, since they most likely run.
 
     :param watched: these count even if they are down, unless they were stopped.
     """
-    jobs = ClusterJobs(settings.state_dir)
+    jobs = ClusterJobStore(settings.state_dir)
     known = jobs.active()
-    known += filter(None, readable(set(watched) - {job.id for job in known}, jobs.find))
+    known += filter(None, read_records(set(watched) - {job.id for job in known}, jobs.find))
     movable = []
     for job in sorted(known, key=lambda job: job.started, reverse=True):
-        with failing_alone(job.id, lambda _: None):  # the runner's poll reports it
+        with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
             if not job.stopped and over.get(job.id) != job and not _namespace(job.owner):
-                movable.append(checked(Job(job.id, job.incarnation, 0.0, job.labels)))
+                movable.append(sanitize_job(RunningJob(job.id, job.incarnation, 0.0, job.labels)))
     return movable
 
 
@@ -72,20 +72,20 @@ def _namespace(owner: str) -> str:
     return name if kind == "kubernetes" else ""
 
 
-def _of_node(store: JobStore, tell: Tell) -> Iterator[Job]:
+def _local_jobs(store: JobStore, tell: Log) -> Iterator[RunningJob]:
     for view in store.all_running(tell):
         record = view.record
         if view.state is JobState.RUNNING:
-            with failing_alone(record.id, tell):
+            with isolate_job_errors(record.id, tell):
                 begun = record.init_starttime / _TICKS  # since boot, see proc(5)
-                job = Job(record.id, record.incarnation, begun, record.labels, limit=record.ends)
-                yield checked(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
+                job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
+                yield sanitize_job(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
 
 
-def _of_nodes(
-    settings: Settings, now: Now, tell: Tell, takes: CachedTakes | None, over: Over
-) -> Iterator[Job]:
-    jobs = ClusterJobs(settings.state_dir)
+def _cluster_jobs(
+    settings: Settings, now: Instant, tell: Log, takes: RecoverableTakes | None, over: EndedJobs
+) -> Iterator[RunningJob]:
+    jobs = ClusterJobStore(settings.state_dir)
     known = [job for job in jobs.active(tell) if over.get(job.id) != job]
     if settings.cluster is None or not known:
         return
@@ -95,12 +95,12 @@ def _of_nodes(
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
-        with failing_alone(job.id, tell):
+        with isolate_job_errors(job.id, tell):
             if not may_run(jobs, job, cluster, tell):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.
-            found = Job(
+            found = RunningJob(
                 job.id,
                 job.incarnation,
                 round(min(begun, now.ticks)),
@@ -112,4 +112,4 @@ def _of_nodes(
                 from_caches=job.restored_from in cached,
                 owner=owner_of(job),
             )
-            yield checked(found)
+            yield sanitize_job(found)

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from cw_snapshot.coordinator import slurm_allocation
-from cw_snapshot.coordinator.policy.config.rules import Job
-from cw_snapshot.coordinator.records.jobs.local import check_identity
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
 _LONGEST = 300
@@ -16,7 +16,7 @@ _LONGEST = 300
 
 
 @contextmanager
-def failing_alone(job: str, tell: Callable[[str], None]) -> Iterator[None]:
+def isolate_job_errors(job: str, tell: Callable[[str], None]) -> Iterator[None]:
     """Report any error as this job's, and continue after the block."""
     try:
         yield
@@ -25,12 +25,12 @@ def failing_alone(job: str, tell: Callable[[str], None]) -> Iterator[None]:
         tell(f"job {job}: {why[:_LONGEST]}")
 
 
-def checked(job: Job) -> Job:
+def sanitize_job(job: RunningJob) -> RunningJob:
     """A job that rules and timetables can work with. Odd labels and time limits don't cost it its protection.
 
     :raises BadIdentityError, TypeError: its record is damaged.
     """
-    check_identity("job id", job.id)
+    check_name("job id", job.id)
     if not (isinstance(job.incarnation, int) and all(isinstance(host, str) for host in job.hosts)):
         raise TypeError("its record has a wrong incarnation or node")
     labels = {key: value for key, value in job.labels.items() if isinstance(value, str)}

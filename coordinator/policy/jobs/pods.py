@@ -5,47 +5,47 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from cw_snapshot.coordinator.kubernetes.api import Api
-from cw_snapshot.coordinator.kubernetes.pods import CORDON, Pod, drains_of
-from cw_snapshot.coordinator.policy.config.rules import Job
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
+from cw_snapshot.coordinator.kubernetes.pods import CORDON, PodInfo, drain_taints
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.errors import CwError
 
 _POD = "kubernetes.pod"
 """The label that names a job's pod; of several, the first."""
-_NODES_A_LOOK = 32
+_NODES_PER_POLL = 32
 """The server can't select nodes by taint, and the list of a large cluster has tens of megabytes. So the
 jobs' nodes are read one by one, in turns."""
 
 
-class PodFacts:
+class PodTracker:
     """Asks the API server. Its last answers apply while it is away, so that jobs stay protected."""
 
-    def __init__(self, api: Callable[[], Api] = Api.of_pod) -> None:
+    def __init__(self, api: Callable[[], KubernetesApi] = KubernetesApi.in_cluster) -> None:
         self._api = api
-        self._pods: dict[str, Pod | None] = {}
+        self._pods: dict[str, PodInfo | None] = {}
         """By path in the API."""
         self._cordoned: set[str] = set()
         self._drains: dict[str, frozenset[str]] = {}
         """By node, the one that was read longest ago first."""
 
-    def add_to(self, jobs: Sequence[Job], tell: Callable[[str], None]) -> list[Job]:
+    def annotate(self, jobs: Sequence[RunningJob], tell: Callable[[str], None]) -> list[RunningJob]:
         """The jobs with `pod` and `notices`. Asks nothing if none runs in a pod."""
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:
-                self._ask(api := self._api(), tell)
+                self._refresh(api := self._api(), tell)
                 self._read_taints(api, {node for job in jobs for node in self._nodes(job)})
             except CwError as error:
                 tell(str(error))
-        return [self._described(job) for job in jobs]
+        return [self._annotated(job) for job in jobs]
 
-    def _ask(self, api: Api, tell: Callable[[str], None]) -> None:
+    def _refresh(self, api: KubernetesApi, tell: Callable[[str], None]) -> None:
         failed = []
         for path, known in self._pods.items():
             # After `kubectl delete --force` a pod is gone before its processes are.
             gone = replace(known, deleted=True) if known else None
             try:
-                self._pods[path] = api.get(path, Pod.from_json) or gone
+                self._pods[path] = api.get(path, PodInfo.from_json) or gone
             except CwError as error:
                 if isinstance(error.__cause__, OSError):  # the server is away, for the other pods too
                     raise
@@ -59,19 +59,19 @@ class PodFacts:
         if failed:
             tell(str(failed[0]))
 
-    def _read_taints(self, api: Api, nodes: set[str]) -> None:
+    def _read_taints(self, api: KubernetesApi, nodes: set[str]) -> None:
         known = {node: drains for node, drains in self._drains.items() if node in nodes}
         self._drains = dict.fromkeys(sorted(nodes - known.keys()), frozenset[str]()) | known
-        for node in list(self._drains)[:_NODES_A_LOOK]:
-            drains = api.get(f"/api/v1/nodes/{node}", drains_of)
+        for node in list(self._drains)[:_NODES_PER_POLL]:
+            drains = api.get(f"/api/v1/nodes/{node}", drain_taints)
             del self._drains[node]
             self._drains[node] = drains or frozenset()
 
-    def _nodes(self, job: Job) -> set[str]:
+    def _nodes(self, job: RunningJob) -> set[str]:
         pod = self._pods.get(_path(job))
         return {pod.node, *job.hosts} - {""} if pod else set()
 
-    def _described(self, job: Job) -> Job:
+    def _annotated(self, job: RunningJob) -> RunningJob:
         pod = self._pods.get(_path(job))
         if pod is None:
             return job
@@ -86,6 +86,6 @@ class PodFacts:
         return replace(job, pod=pod, notices=frozenset(notices))
 
 
-def _path(job: Job) -> str:
+def _path(job: RunningJob) -> str:
     name = job.labels.get(_POD)
     return f"/api/v1/namespaces/{job.namespace}/pods/{name}" if job.namespace and name else ""

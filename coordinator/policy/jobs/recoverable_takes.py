@@ -9,11 +9,11 @@ from pathlib import Path
 from cw_snapshot.coordinator.records import operation_records as records
 
 
-class CachedTakes:
+class RecoverableTakes:
     """Reads a finished take's record only once."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._folder = records.folder_of(state_dir)
+        self._folder = records.operations_dir(state_dir)
         self._read: set[str] = set()
         self._newest: dict[str, float] = {}
         self._not_durable: set[str] = set()
@@ -25,7 +25,7 @@ class CachedTakes:
 
     def newest(self) -> dict[str, float]:
         """Seconds since 1970, by job. A take counts while it still uploads, and also if that fails."""
-        names = {path.name for path in self._folder.glob("*-take-*") if not records.is_part(path.name)}
+        names = {path.name for path in self._folder.glob("*-take-*") if not records.is_node_part(path.name)}
         self._read &= names
         for name in names - self._read:
             with suppress(Exception):  # a damaged record may have any shape; the page names it
@@ -35,7 +35,7 @@ class CachedTakes:
     def _read_take(self, name: str) -> None:
         if not (record := records.read_record(self._folder / name)):
             return
-        if records.standing(record) != records.RUNNING:
+        if records.status_of(record) != records.RUNNING:
             self._read.add(name)
         if cached := records.read_recoverable(self._folder / name):
             self._not_durable.add(cached["snapshot"])

@@ -19,21 +19,21 @@ from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 
-from cw_snapshot.coordinator.policy.config.rules import Measured
+from cw_snapshot.coordinator.policy.config.rules import TakeTimes
 from cw_snapshot.coordinator.policy.schedule import due
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Past
-from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, write_json
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import LastRun
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
 """The pseudo job name of the repository; no real job can have it."""
 _KEPT = timedelta(days=180)
-_USED = 5
+_MEDIAN_TAKES = 5
 """How many takes the median covers."""
 
 
-class Task(Enum):
+class PolicyTask(Enum):
     """A task that a policy has the runner perform for a job."""
 
     TAKE = "take"
@@ -44,7 +44,7 @@ class Task(Enum):
 
 
 @dataclass(slots=True)
-class Story:
+class JobStats:
     """The results for one job. Times are seconds since 1970."""
 
     policy: str = ""
@@ -92,12 +92,12 @@ class Story:
         """The time up to which the job's work is safe."""
         return max(self.newest_at, self.begun_at)
 
-    def measured(self) -> Measured:
+    def measured(self) -> TakeTimes:
         if not self.pauses:
-            return Measured()
-        return Measured(median(self.pauses), median(self.durables))
+            return TakeTimes()
+        return TakeTimes(median(self.pauses), median(self.durables))
 
-    def took(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
+    def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
         """Record a successful take.
 
         :param at: when the job was paused.
@@ -105,10 +105,10 @@ class Story:
         self.newest, self.newest_at = snapshot, at
         self.good += 1
         if pause is not None:
-            self.pauses = [*self.pauses, pause][-_USED:]
-            self.durables = [*self.durables, durable][-_USED:]
+            self.pauses = [*self.pauses, pause][-_MEDIAN_TAKES:]
+            self.durables = [*self.durables, durable][-_MEDIAN_TAKES:]
 
-    def failure(self, task: str, code: str, message: str) -> None:
+    def record_failure(self, task: str, code: str, message: str) -> None:
         """Record a failure.
 
         :param task: the task that counts as failing until it succeeds.
@@ -117,22 +117,22 @@ class Story:
         self.failing[task] = message
 
 
-_STORY = {part.name for part in fields(Story)}
+_STATS_FIELDS = {part.name for part in fields(JobStats)}
 """Another version may have written others."""
 
 
-def read_story(state_dir: Path, job: str) -> Story:
+def read_stats(state_dir: Path, job: str) -> JobStats:
     """A job's results; empty if no runner has watched it.
 
     :raises StateDamagedError: the document is unreadable.
     """
-    path, story = state_dir / "policy" / "jobs" / f"{job}.json", Story()
+    path, story = state_dir / "policy" / "jobs" / f"{job}.json", JobStats()
     if (document := read_json(path)) is None:
         return story
     try:
         if document["schema"] != SCHEMA:
             raise ValueError(f"its schema is {document['schema']}")
-        for name in _STORY & set(document["story"]):
+        for name in _STATS_FIELDS & set(document["story"]):
             setattr(story, name, type(getattr(story, name))(document["story"][name]))
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=path, why=str(error)) from error
@@ -141,26 +141,26 @@ def read_story(state_dir: Path, job: str) -> Story:
 
 
 @dataclass(slots=True)
-class JobMemory:
+class PolicyJobState:
     """Everything the runner remembers about one job."""
 
-    pasts: dict[Task, Past] = field(default_factory=dict)
-    story: Story = field(default_factory=Story)
+    pasts: dict[PolicyTask, LastRun] = field(default_factory=dict)
+    story: JobStats = field(default_factory=JobStats)
 
-    def of(self, owner: str) -> JobMemory:
+    def for_owner(self, owner: str) -> PolicyJobState:
         """This memory, or a new one if the job's id has passed to another owner."""
-        memory = self if self.story.owner in ("", owner) else JobMemory()
+        memory = self if self.story.owner in ("", owner) else PolicyJobState()
         memory.story.owner = owner
         return memory
 
 
 @cache
-def _types() -> TypeAdapter[tuple[dict[Task, Past], Story]]:
+def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
     """A value of the wrong type would fail later, in code that serves all jobs."""
-    return TypeAdapter(tuple[dict[Task, Past], Story], config=ConfigDict(allow_inf_nan=False))
+    return TypeAdapter(tuple[dict[PolicyTask, LastRun], JobStats], config=ConfigDict(allow_inf_nan=False))
 
 
-class Memory:
+class StateStore:
     """The documents in the state directory."""
 
     def __init__(self, state_dir: Path, boot: str) -> None:
@@ -168,23 +168,23 @@ class Memory:
         self._boot = boot
         """The boot id. Ticks from another boot are meaningless."""
 
-    def of(self, job: str, now: Now, *, runs: bool = False) -> JobMemory:
+    def load(self, job: str, now: Instant, *, runs: bool = False) -> PolicyJobState:
         """Load a job's history. If its document is unreadable, treat the job as new.
 
         :param runs: whether a runner is active. If not, unfinished runs were interrupted.
         """
         with suppress(StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError):
             return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)
-        return JobMemory()
+        return PolicyJobState()
 
-    def forget_old(self) -> None:
+    def delete_old(self) -> None:
         """Delete the documents of jobs that have long been inactive."""
         with suppress(OSError):
             for path in self._folder.iterdir():
                 if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
                     path.unlink()
 
-    def save(self, job: str, memory: JobMemory, now: Now) -> None:
+    def save(self, job: str, memory: PolicyJobState, now: Instant) -> None:
         """Replace the document of a job."""
         document = {
             "schema": SCHEMA,
@@ -195,20 +195,20 @@ class Memory:
             "runs": {task.value: past._asdict() for task, past in memory.pasts.items()},
             "story": asdict(memory.story),
         }
-        write_json(make_private(self._folder) / f"{job}.json", document)
+        write_json(make_private_dir(self._folder) / f"{job}.json", document)
 
-    def _parse(self, document: Mapping[str, Any], now: Now, *, runs: bool) -> JobMemory:
+    def _parse(self, document: Mapping[str, Any], now: Instant, *, runs: bool) -> PolicyJobState:
         if document["schema"] != SCHEMA:
             raise ValueError(document["schema"])
-        known = {name: value for name, value in document["story"].items() if name in _STORY}
+        known = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
         pasts, story = _types().validate_python((document["runs"], known))
         counts = story.good, story.deleted, story.seen_bytes, story.stored_bytes, *story.failed.values()
         if max(map(abs, [*counts, *(past.failures for past in pasts.values())])) > sys.maxsize:
             raise ValueError("a count is too large for a metric")
         "".join([*story.failed, *story.phases]).encode()  # labels of metrics must be UTF-8
-        saved = Now(document["wall"], document["ticks"])
+        saved = Instant(document["wall"], document["ticks"])
         for task, past in pasts.items():
             if document["boot"] != self._boot:
                 past = due.after_boot(past, now, saved.wall_at(past.begun or saved.ticks))
-            pasts[task] = past if runs else due.cut_off(past, now)
-        return JobMemory(pasts, story)
+            pasts[task] = past if runs else due.after_runner_death(past, now)
+        return PolicyJobState(pasts, story)

@@ -6,7 +6,7 @@ import time
 from typing import NamedTuple
 
 
-class Now(NamedTuple):
+class Instant(NamedTuple):
     """One instant on both clocks."""
 
     wall: float
@@ -15,7 +15,7 @@ class Now(NamedTuple):
     """CLOCK_BOOTTIME: seconds since boot, including suspend. Never set."""
 
     @classmethod
-    def read(cls) -> Now:
+    def now(cls) -> Instant:
         return cls(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
 
     def ticks_at(self, wall: float) -> float:

@@ -24,7 +24,7 @@ class Cron(NamedTuple):
     zone: str = "UTC"
     """A name from the tz database."""
 
-    def after(self, wall: float) -> float:
+    def next_after(self, wall: float) -> float:
         """The next matching time, in seconds since 1970.
 
         :raises ValueError: there is none in 50 years, or the expression is invalid.

@@ -17,7 +17,7 @@ from enum import Enum
 from typing import NamedTuple
 from zlib import crc32
 
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 
 _FIRST_RETRY = 60.0
@@ -34,7 +34,7 @@ _NOTICE_TRIES = 5
 the grace is over too, assume that the node stays."""
 
 
-class Why(Enum):
+class RunReason(Enum):
     """The reason for a run."""
 
     SCHEDULE = "schedule"
@@ -47,10 +47,10 @@ class Why(Enum):
     """The job was recovered or moved, so its cached snapshots have lost a copy."""
 
 
-BEFORE_THE_END = (Why.NOTICE, Why.TIME_LIMIT)
+URGENT_REASONS = (RunReason.NOTICE, RunReason.TIME_LIMIT)
 
 
-class Outcome(Enum):
+class RunOutcome(Enum):
     """How a run ended."""
 
     GOOD = "good"
@@ -64,7 +64,7 @@ class Outcome(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
+class JobTiming:
     """What a policy says about time, in seconds. Exactly one of `every` and `cron`, or none."""
 
     every: float | None = None
@@ -83,18 +83,18 @@ class Timing:
     @property
     def never(self) -> bool:
         """The policy is paused: nothing is due, not even unfinished work."""
-        return self == Timing()
+        return self == JobTiming()
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class ScheduledJob:
     """A running job and its schedule."""
 
     job: str
     incarnation: int
     begun: float
     """Ticks."""
-    timing: Timing
+    timing: JobTiming
     limit: float | None = None
     """When its allocation ends, on the wall clock."""
     healed: float | None = None
@@ -103,7 +103,7 @@ class Watched:
     """Seconds for which a run before the end is tried again."""
 
 
-class Past(NamedTuple):
+class LastRun(NamedTuple):
     """A job's run history, which outlives the runner."""
 
     incarnation: int
@@ -127,125 +127,133 @@ class Past(NamedTuple):
     """Failures since it became urgent."""
 
     @classmethod
-    def first(cls, job: Watched, now: Now) -> Past:
+    def initial(cls, job: ScheduledJob, now: Instant) -> LastRun:
         return cls(job.incarnation, now.wall, now.ticks)
 
 
-class Due(NamedTuple):
+class DueRun(NamedTuple):
     ticks: float
-    why: Why
+    why: RunReason
 
 
-def urgent(job: Watched, past: Past, now: Now) -> Due | None:
+def urgent_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
     """The run before a job loses its node; None if no such loss is expected."""
     if job.timing.never:
         return None
     if past.noticed:
-        return Due(now.ticks if past.retry is None else past.retry, Why.NOTICE)
+        return DueRun(now.ticks if past.retry is None else past.retry, RunReason.NOTICE)
     if job.limit is None or job.timing.before_limit is None or past.warned:
         return None
     limit = now.ticks_at(job.limit)
     ticks = limit - job.timing.before_limit
     if ticks < job.begun < limit:  # the whole allocation is shorter
         ticks = (job.begun + limit) / 2
-    return Due(ticks, Why.TIME_LIMIT)
+    return DueRun(ticks, RunReason.TIME_LIMIT)
 
 
-def due(job: Watched, past: Past, now: Now) -> Due | None:
+def next_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
     """When the next run of a job is due, and why; None: never.
 
     Without failures, runs start at most one interval plus one run apart.
     """
     if job.timing.never:
         return None
-    last = urgent(job, past, now)
-    if last is not None and last.why is Why.NOTICE:
+    last = urgent_run(job, past, now)
+    if last is not None and last.why is RunReason.NOTICE:
         return last
     ticks = _by_schedule(job, past, now)
-    found = None if ticks is None else Due(ticks, Why.SCHEDULE)
+    found = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
     if past.retry is not None and (found is None or past.retry < found.ticks):
-        found = Due(past.retry, Why.RETRY)
+        found = DueRun(past.retry, RunReason.RETRY)
     if job.healed is not None and (past.begun is None or past.begun < job.healed):
-        found = Due(job.healed, Why.HEALED)
+        found = DueRun(job.healed, RunReason.HEALED)
     if last is not None and (found is None or last.ticks <= found.ticks):
         return last
     return found
 
 
-def _by_schedule(job: Watched, past: Past, now: Now) -> float | None:
+def _by_schedule(job: ScheduledJob, past: LastRun, now: Instant) -> float | None:
     timing = job.timing
     if timing.cron is not None:
-        spread = _spread(job)
+        spread = _jitter_offset(job)
         return max(
-            now.ticks_at(timing.cron.after(past.cursor) + spread), job.begun + (timing.start_after or 0.0)
+            now.ticks_at(timing.cron.next_after(past.cursor) + spread),
+            job.begun + (timing.start_after or 0.0),
         )
     if timing.every is None:
         return None
     if past.begun is None:
         wait = timing.every if timing.start_after is None else timing.start_after
-        return max(job.begun + wait, past.seen) + _spread(job)
+        return max(job.begun + wait, past.seen) + _jitter_offset(job)
     intervals = 1
     if not timing.queue and past.ended is not None:
         intervals = max(1, math.ceil((past.ended - past.begun) / timing.every))
     return past.begun + intervals * timing.every
 
 
-def _spread(job: Watched) -> float:
+def _jitter_offset(job: ScheduledJob) -> float:
     """A fraction of the jitter that is constant for each job."""
     if not job.timing.jitter:
         return 0.0
     return crc32(job.job.encode()) / 2**32 * job.timing.jitter
 
 
-def begin(job: Watched, past: Past, why: Why, now: Now) -> Past:
+def begin_run(job: ScheduledJob, past: LastRun, why: RunReason, now: Instant) -> LastRun:
     """Record the start of a run."""
     return past._replace(
-        cursor=max(past.cursor, now.wall - _spread(job)),
+        cursor=max(past.cursor, now.wall - _jitter_offset(job)),
         begun=now.ticks,
         ended=None,
         retry=None,
-        warned=past.warned or why is Why.TIME_LIMIT,
-        noticed=why in BEFORE_THE_END,  # until it has ended: its runner may die
-        tries=past.tries if why is Why.NOTICE else 0,
+        warned=past.warned or why is RunReason.TIME_LIMIT,
+        noticed=why in URGENT_REASONS,  # until it has ended: its runner may die
+        tries=past.tries if why is RunReason.NOTICE else 0,
     )
 
 
-def end(job: Watched, past: Past, why: Why, outcome: Outcome, now: Now, urgent_for: float = 0.0) -> Past:
+def end_run(
+    job: ScheduledJob,
+    past: LastRun,
+    why: RunReason,
+    outcome: RunOutcome,
+    now: Instant,
+    urgent_for: float = 0.0,
+) -> LastRun:
     """Record the end of a run.
 
     :param urgent_for: for a run before the end, the seconds since its first try began.
     """
     cursor = past.cursor
     if not job.timing.queue:
-        cursor = max(cursor, now.wall - _spread(job))
+        cursor = max(cursor, now.wall - _jitter_offset(job))
     failures, retry = past.failures, None
-    if outcome is Outcome.GOOD:
+    if outcome is RunOutcome.GOOD:
         failures = 0
-    elif outcome is Outcome.HARMED:
+    elif outcome is RunOutcome.HARMED:
         failures += 1
-    elif outcome is Outcome.FAILED:
+    elif outcome is RunOutcome.FAILED:
         failures += 1
         retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LAST_RETRY)
-    elif outcome is Outcome.BUSY:
+    elif outcome is RunOutcome.BUSY:
         retry = now.ticks + _BUSY
     noticed, tries = past.noticed, past.tries
-    if why in BEFORE_THE_END:
-        tries += outcome is Outcome.FAILED
+    if why in URGENT_REASONS:
+        tries += outcome is RunOutcome.FAILED
         quick = tries < _NOTICE_TRIES
-        noticed = outcome in (Outcome.BUSY, Outcome.FAILED) and (quick or urgent_for < job.grace)
+        noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (quick or urgent_for < job.grace)
         retry = now.ticks + (_NOTICE_RETRY if quick else _BUSY) if noticed else retry
     return past._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )
 
 
-def clock_set(job: Watched, past: Past, now: Now) -> Past:
+def after_clock_change(job: ScheduledJob, past: LastRun, now: Instant) -> LastRun:
     """The wall clock was set, or may have been while no runner watched."""
     cron = job.timing.cron
     if cron is None or past.noticed:
         return past
-    first = cron.after(past.cursor)
-    period = max(first - past.cursor, cron.after(first) - first)
+    first = cron.next_after(past.cursor)
+    period = max(first - past.cursor, cron.next_after(first) - first)
     latest = (past.seen if past.begun is None else past.begun) + _LONGEST_GAP * period
     return past._replace(
         cursor=now.wall if past.cursor - now.wall > period else past.cursor,
@@ -253,14 +261,14 @@ def clock_set(job: Watched, past: Past, now: Now) -> Past:
     )
 
 
-def cut_off(past: Past, now: Now) -> Past:
+def after_runner_death(past: LastRun, now: Instant) -> LastRun:
     """The runner died during a run. Its outcome is unknown, so repeat it."""
     if past.begun is None or past.ended is not None:
         return past
     return past._replace(ended=past.begun, retry=now.ticks)
 
 
-def after_boot(past: Past, now: Now, wall: float) -> Past:
+def after_boot(past: LastRun, now: Instant, wall: float) -> LastRun:
     """Adjust for a reboot, which resets the ticks.
 
     :param wall: when the last run began, by the wall clock.

@@ -9,20 +9,20 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-_STORED = 2.0
+_MIN_DURABLE_MULTIPLE = 2.0
 """The shortest interval, as a multiple of a snapshot's time to become durable: storing runs beside the
 job."""
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class IntervalChoice:
     """An interval and the reason for it."""
 
     seconds: float
     why: str
 
 
-def best(pause: float, mtbf: float) -> float:
+def daly_interval(pause: float, mtbf: float) -> float:
     """Daly's interval between the ends of two snapshots, all in seconds."""
     part = pause / (2 * mtbf)
     if part >= 1:
@@ -30,14 +30,14 @@ def best(pause: float, mtbf: float) -> float:
     return math.sqrt(2 * pause * mtbf) * (1 + math.sqrt(part) / 3 + part / 9) - pause
 
 
-def cost(interval: float, pause: float, mtbf: float) -> tuple[float, float]:
+def lost_fractions(interval: float, pause: float, mtbf: float) -> tuple[float, float]:
     """The fractions of the job's time lost to pauses and to repeating work after failures."""
     return pause / interval, min(1.0, interval / 2 / mtbf)
 
 
-def choose(
+def choose_interval(
     *, pause: float | None, durable: float, mtbf_per_node: float, nodes: int, least: float, most: float
-) -> Choice:
+) -> IntervalChoice:
     """The interval of a job.
 
     :param pause: the pause of its takes, in seconds; None before the first take.
@@ -45,16 +45,18 @@ def choose(
     :param least, most: the user's bounds.
     """
     if pause is None:
-        return Choice(least, "the minimum, until a first take measures the pause")
+        return IntervalChoice(least, "the minimum, until a first take measures the pause")
     mtbf = mtbf_per_node / nodes
-    ideal = best(pause, mtbf)
+    ideal = daly_interval(pause, mtbf)
     on = f"{nodes} nodes" if nodes > 1 else "1 node"
     why = f"a pause of {pause * 1e3:.0f} ms, one failure in {mtbf / 3600:.0f} h on {on}"
-    if ideal < _STORED * durable and least < _STORED * durable:
-        ideal = min(_STORED * durable, most)
-        return Choice(ideal, f"{why}; not less than twice the {durable:.0f} s until a snapshot is durable")
+    if ideal < _MIN_DURABLE_MULTIPLE * durable and least < _MIN_DURABLE_MULTIPLE * durable:
+        ideal = min(_MIN_DURABLE_MULTIPLE * durable, most)
+        return IntervalChoice(
+            ideal, f"{why}; not less than twice the {durable:.0f} s until a snapshot is durable"
+        )
     if ideal < least:
-        return Choice(least, f"{why} would give {ideal:.0f} s, less than `min`")
+        return IntervalChoice(least, f"{why} would give {ideal:.0f} s, less than `min`")
     if ideal > most:
-        return Choice(most, f"{why} would give {ideal / 60:.0f} min, more than `max`")
-    return Choice(float(round(ideal)), why)
+        return IntervalChoice(most, f"{why} would give {ideal / 60:.0f} min, more than `max`")
+    return IntervalChoice(float(round(ideal)), why)

@@ -50,13 +50,13 @@ class WireBroker:
             raise BrokerGoneError() from error
         return [_CLAIMS[code] for code in answer.result()]
 
-    def answered(self, claims: wire.Claims) -> None:
+    def deliver(self, claims: wire.Claims) -> None:
         with self._lock:
             waiting = self._waiting.pop(claims.request, None)
         if waiting is not None:
             waiting.set_result(claims.answers)
 
-    def gone(self) -> None:
+    def disconnect(self) -> None:
         """Notify all waiters that no more answers will come."""
         with self._lock:
             self._gone = True
@@ -66,7 +66,7 @@ class WireBroker:
             answer.set_exception(BrokerGoneError())
 
 
-def answer(broker: ChunkBroker, claim: wire.Claim) -> wire.Claims:
+def answer_claim(broker: ChunkBroker, claim: wire.Claim) -> wire.Claims:
     """The coordinator's side."""
     chunks = claim.chunks
     ids = [chunks[at : at + ID_BYTES] for at in range(0, len(chunks), ID_BYTES)]

@@ -9,31 +9,31 @@ import threading
 from typing import Protocol, TypeVar
 
 _LENGTH = struct.Struct("<I")
-LONGEST = 64 << 20
+MAX_MESSAGE_BYTES = 64 << 20
 """Maximum message size in bytes. The longest are claims: 32 bytes for each chunk of a batch."""
 
 
-class Message(Protocol):
+class SerializableMessage(Protocol):
     """What the generated classes have."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802
 
 
-_M = TypeVar("_M", bound="Parsed")
+_M = TypeVar("_M", bound="ParsableMessage")
 
 
-class Parsed(Protocol):
+class ParsableMessage(Protocol):
     def ParseFromString(self, data: bytes) -> int: ...  # noqa: N802
 
 
-class Frames:
+class FramedSocket:
     """One end of such a socket. Any thread may send; one receives."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._sending = threading.Lock()
 
-    def send(self, message: Message) -> None:
+    def send(self, message: SerializableMessage) -> None:
         """:raises OSError: the other end is gone."""
         data = message.SerializeToString()
         with self._sending:
@@ -45,7 +45,7 @@ class Frames:
         if head is None:
             return None
         (length,) = _LENGTH.unpack(head)
-        data = self._read(length) if length <= LONGEST else None
+        data = self._read(length) if length <= MAX_MESSAGE_BYTES else None
         if data is None:
             return None
         message.ParseFromString(data)

@@ -9,16 +9,16 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
-from cw_snapshot.coordinator.protocol.migration_outcome import Decider
+from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
 from cw_snapshot.coordinator.protocol.node_requests import (
-    MoveOrder,
-    Order,
-    Readdressing,
-    RestoreOrder,
-    Role,
-    TakeOrder,
+    AddressTables,
+    MigrationRole,
+    NodeMigrationRequest,
+    NodeRequest,
+    NodeRestoreRequest,
+    NodeTakeRequest,
 )
-from cw_snapshot.coordinator.protocol.transport import Answer
+from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.settings import Settings
@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 
-def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
+def to_wire(order: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
     """The first message to a member, still without epoch, operation and key.
 
     :param gpu: the job uses GPUs.
@@ -38,7 +38,7 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
         repository=settings.repository or "",
         protocol=service.needed_protocol(gpu=gpu),
     )
-    if isinstance(order, TakeOrder):
+    if isinstance(order, NodeTakeRequest):
         if order.plan_only:
             begin.protocol = service.PLAN_PROTOCOL
         if order.nccl:
@@ -58,12 +58,12 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
             )
         )
         return begin
-    if isinstance(order, MoveOrder):
+    if isinstance(order, NodeMigrationRequest):
         begin.protocol, begin.pause_limit_seconds = (
-            service.MOVE_PROTOCOL,
+            service.MIGRATION_PROTOCOL,
             settings.pause_limit.total_seconds(),
         )
-        begin.move.CopyFrom(_move_to_wire(order))
+        begin.move.CopyFrom(_migration_to_wire(order))
         return begin
     assert order.addresses is not None, "trees on agents are placed"
     begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
@@ -90,8 +90,8 @@ def to_wire(order: Order, settings: Settings, *, gpu: bool) -> wire.Begin:
     return begin
 
 
-def _move_to_wire(order: MoveOrder) -> wire.BeginMove:
-    new = order.addresses or Readdressing({}, {}, {}, {})
+def _migration_to_wire(order: NodeMigrationRequest) -> wire.BeginMove:
+    new = order.addresses or AddressTables({}, {}, {}, {})
     return wire.BeginMove(
         role=order.role,
         plan_only=order.plan_only,
@@ -109,16 +109,16 @@ def _move_to_wire(order: MoveOrder) -> wire.BeginMove:
     )
 
 
-def _readdressing(told: wire.BeginRestore | wire.BeginMove) -> Readdressing:
+def _address_tables(told: wire.BeginRestore | wire.BeginMove) -> AddressTables:
     tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
-    return Readdressing(*map(dict, tables))
+    return AddressTables(*map(dict, tables))
 
 
-def from_wire(begin: wire.Begin) -> Order:
+def from_wire(begin: wire.Begin) -> NodeRequest:
     """The order in a first message."""
     if begin.WhichOneof("kind") == "take":
         take = begin.take
-        return TakeOrder(
+        return NodeTakeRequest(
             begin.job,
             begin.tree,
             take.root,
@@ -131,21 +131,21 @@ def from_wire(begin: wire.Begin) -> Order:
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move
-        return MoveOrder(
+        return NodeMigrationRequest(
             begin.job,
             begin.tree,
-            Role(move.role),
-            Decider(move.decider, move.decider_address, move.decider_key),
+            MigrationRole(move.role),
+            DecidingNode(move.decider, move.decider_address, move.decider_key),
             move.plan_only,
             move.decides,
             move.link_host,
             move.link_key,
             move.trust,
-            _readdressing(move),
+            _address_tables(move),
             begin.operation,
         )
     told = begin.restore
-    return RestoreOrder(
+    return NodeRestoreRequest(
         begin.job,
         begin.tree,
         told.snapshot,
@@ -156,15 +156,15 @@ def from_wire(begin: wire.Begin) -> Order:
         Path(told.redirect_to) if told.redirect_to else None,
         told.trust,
         told.plan_only,
-        _readdressing(told),
+        _address_tables(told),
         Placeholder(told.into.pid, told.into.starttime, told.into.tether) if told.HasField("into") else None,
     )
 
 
-def answer_of(vote: wire.Vote, node: str) -> Answer:
+def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     """:raises ValueError: the vote can't be read."""
     if vote.yes:
-        return Answer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
+        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
     error = remote_errors.from_text(vote.json, node)
     why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
-    return Answer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)
+    return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

@@ -53,7 +53,7 @@ _UNARY: dict[str, tuple[Any, Any]] = {
 
 PLAN_PROTOCOL = 4
 """The protocol version that a take's plan needs."""
-MOVE_PROTOCOL = NCCL_PROTOCOL = 5
+MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
 
 
@@ -88,10 +88,10 @@ class Servicer(Protocol):
     ) -> Iterator[wire.FromNode]: ...
 
 
-Guarded = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerContext], Any]]
+MethodWrapper = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerContext], Any]]
 
 
-def handler(servicer: Servicer, guarded: Guarded, service: str = SERVICE) -> grpc.GenericRpcHandler:
+def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) -> grpc.GenericRpcHandler:
     """The handler of a server.
 
     :param guarded: wraps each unary method: who may call it, and how its errors are reported.
@@ -113,7 +113,7 @@ def handler(servicer: Servicer, guarded: Guarded, service: str = SERVICE) -> grp
 
 
 def _service() -> str:
-    return SERVICE if caller_context.ordinary_user() is None else FOR_USERS
+    return SERVICE if caller_context.ordinary_uid() is None else FOR_USERS
 
 
 def call(channel: grpc.aio.Channel, name: str) -> Any:

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.index.entries import RECENT, Index
+from cw_snapshot.coordinator.records.index.entries import RECENT, JobIndex
 from cw_snapshot.coordinator.state import NoStateDirError
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -23,8 +23,8 @@ _searching = threading.Lock()
 """An agent's threads share one search of all records."""
 
 
-def search(
-    index: Index, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
+def backfill_index(
+    index: JobIndex, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
 ) -> set[str]:
     """Give entries to the jobs that may run, and mark the index complete. A killed search is repeated.
 
@@ -39,12 +39,12 @@ def search(
         found = {job for job in times if not is_over(job)}
         if index.add_missing(found):
             with suppress(OSError, NoStateDirError):
-                index.complete(stamp)
+                index.mark_complete(stamp)
                 index.note_ended(sorted(times.keys() - found, key=times.__getitem__)[-RECENT:])
         return found
 
 
-def changed(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
+def change_times(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
     """The names in a folder that end in `suffix`, without it, and when each was last changed."""
     found = {}
     with os.scandir(folder) as entries:
@@ -57,7 +57,7 @@ def changed(folder: Path, suffix: str = "", since: int | None = None) -> dict[st
     return found
 
 
-def modified(folder: Path) -> int | None:
+def modification_time(folder: Path) -> int | None:
     try:
         return folder.stat().st_mtime_ns
     except FileNotFoundError:
@@ -65,21 +65,21 @@ def modified(folder: Path) -> int | None:
 
 
 @contextmanager
-def own_change(index: Index, folder: Path) -> Iterator[None]:
+def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
     """Keep a change of ours to a folder of records from looking like an older release's."""
-    was_current = (stamp := index.stamp) is not None and stamp == modified(folder)
+    was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
     yield
-    if was_current and (now := modified(folder)) and now != stamp:
+    if was_current and (now := modification_time(folder)) and now != stamp:
         with suppress(OSError):  # that costs one search
-            index.complete(now)
+            index.mark_complete(now)
 
 
-def seen_running(jobs: Path) -> set[str]:
+def jobs_with_processes(jobs: Path) -> set[str]:
     """Jobs of a folder of records that have a cw-init or a container. Anybody can imitate a cw-init, so this
     only says which records to read."""
     found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
-    for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `Standbys.bind`
+    for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
         with suppress(OSError):
             found.add(os.readlink(link))
     return found

@@ -14,14 +14,14 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.liveness import is_held
-from cw_snapshot.coordinator.state import NoStateDirError, make_private, sync_folder
+from cw_snapshot.coordinator.records.liveness import lock_is_held
+from cw_snapshot.coordinator.state import NoStateDirError, make_private_dir, sync_folder
 
 RECENT = 200
 """At least so many ended jobs are remembered for the page and for completion; at most twice as many."""
 
 
-class Index:
+class JobIndex:
     """Empty files `JOB@RANDOM`. Safe for any number of processes.
 
     :param kind: the name of the folder of records.
@@ -63,7 +63,7 @@ class Index:
 
         :param is_over: must read the record anew. Its answer is returned.
         """
-        settled = [name for name in entries if is_held(self._folder / name) is False]
+        settled = [name for name in entries if lock_is_held(self._folder / name) is False]
         if not is_over():
             return False
         with suppress(OSError):
@@ -92,13 +92,13 @@ class Index:
 
     @property
     def stamp(self) -> int | None:
-        """What :meth:`complete` was given; None if the records have never been searched."""
+        """What :meth:`mark_complete` was given; None if the records have never been searched."""
         try:
             return (self._folder / ".complete").stat().st_mtime_ns
         except OSError:
             return None
 
-    def complete(self, stamp: int = 0) -> None:
+    def mark_complete(self, stamp: int = 0) -> None:
         """Note that every job which may run has an entry.
 
         :param stamp: a file's time, in nanoseconds.
@@ -111,7 +111,7 @@ class Index:
         """Create an empty file that is locked before it has its name."""
         if not self._folder.is_dir():
             for folder in (self._folder.parent, self._folder):
-                sync_folder(make_private(folder).parent)
+                sync_folder(make_private_dir(folder).parent)
         draft = self._folder / f".{os.urandom(8).hex()}.tmp"
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:

@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.index import backfill
-from cw_snapshot.coordinator.records.index.entries import Index
+from cw_snapshot.coordinator.records.index.entries import JobIndex
 
-_TIDIED = 8
+_CHECKED_PER_START = 8
 """So many entries are checked at each start."""
 
 
-class NodeIndex(Index):
+class NodeJobIndex(JobIndex):
     """:param is_over: whether a job needs no entry."""
 
     def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:
@@ -29,22 +29,27 @@ class NodeIndex(Index):
             return {}
         found = set[str]()
         if self.stamp is None:
-            found = backfill.search(self, 0, partial(backfill.changed, self._jobs), self._is_over)
+            found = backfill.backfill_index(
+                self, 0, partial(backfill.change_times, self._jobs), self._is_over
+            )
         entries = self.entries()
-        seen = backfill.seen_running(self._jobs) - entries.keys()
+        seen = backfill.jobs_with_processes(self._jobs) - entries.keys()
         if missing := {job for job in seen if not self._is_over(job)}:
             self.add_missing(missing)
         return {job: entries.get(job, []) for job in sorted({*entries, *found, *missing})}
 
-    def drop_if_over(self, job: str, entries: list[str]) -> bool:
+    def drop_if_ended(self, job: str, entries: list[str]) -> bool:
         return self.drop(job, entries, partial(self._is_over, job))
 
     def before_start(self, job: str) -> None:
         """Keep the index short even if nobody reads it, and spare a new state directory the search."""
         entries = self.entries()
-        for name in {job, *random.sample(list(entries), min(_TIDIED, len(entries)))} & entries.keys():
-            self.drop_if_over(name, entries[name])
+        for name in {
+            job,
+            *random.sample(list(entries), min(_CHECKED_PER_START, len(entries))),
+        } & entries.keys():
+            self.drop_if_ended(name, entries[name])
         if self.stamp is None:
             with suppress(OSError), os.scandir(self._jobs) as folders:
                 if all(folder.name == job for folder in folders):
-                    self.complete()
+                    self.mark_complete()

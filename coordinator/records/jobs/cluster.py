@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.records.index import backfill
-from cw_snapshot.coordinator.records.index.entries import Index
+from cw_snapshot.coordinator.records.index.entries import JobIndex
 from cw_snapshot.coordinator.records.jobs.local import (
-    BadIdentityError,
+    InvalidNameError,
     JobNotFoundError,
     JobStore,
-    check_identity,
-    readable,
+    check_name,
+    read_records,
 )
-from cw_snapshot.coordinator.records.liveness import is_held
+from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.state import (
     BusyError,
-    exclusive,
-    make_private,
+    job_lock,
+    make_private_dir,
     read_record,
     read_typed,
     write_json,
@@ -76,13 +76,13 @@ class ClusterJob:
         return [] if self.stopped else self.nodes
 
 
-def run_of(record: Mapping[str, Any]) -> str:
+def first_start_of(record: Mapping[str, Any]) -> str:
     """What the incarnations of one `run` have in common, from a job's record; empty if unknown."""
     return str(record.get("first_started" if record.get("restored_from") else "started", ""))
 
 
 @dataclass(frozen=True, slots=True)
-class OpenMove:
+class OpenMigration:
     """A move from just before YIELD until every node has carried out its verdict."""
 
     operation: str
@@ -100,52 +100,52 @@ class OpenMove:
         return ClusterJob(**self.after)
 
 
-class ClusterJobs:
+class ClusterJobStore:
     """Their records in the state directory of the coordinator."""
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = state_dir / "cluster-jobs"
-        self.index = Index(state_dir, "cluster-jobs", durable=True)
-        self._own_change = partial(backfill.own_change, self.index, self._folder)
+        self.index = JobIndex(state_dir, "cluster-jobs", durable=True)
+        self._own_change = partial(backfill.indexed_change, self.index, self._folder)
 
     def find(self, job: str) -> ClusterJob | None:
-        return read_typed(self._folder / f"{check_identity('job id', job)}.json", ClusterJob)
+        return read_typed(self._folder / f"{check_name('job id', job)}.json", ClusterJob)
 
     def save(self, record: ClusterJob) -> None:
-        make_private(self._folder)
+        make_private_dir(self._folder)
         with ExitStack() as around:
             if not record.stopped:
                 around.enter_context(self.index.adding(record.id))
             with self._own_change():
                 write_json(self._folder / f"{record.id}.json", asdict(record))
         if record.stopped:
-            self.note_end(record)
+            self.mark_inactive(record)
 
     def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
         """The jobs that nobody has seen to end. Asks no node, and the others cost nothing.
 
         :param tell: gets the error of each damaged record.
         """
-        found, stamp, now = set[str](), self.index.stamp, backfill.modified(self._folder)
+        found, stamp, now = set[str](), self.index.stamp, backfill.modification_time(self._folder)
         if now is not None and now != stamp:  # an older release may have written records
             since = stamp if stamp is not None and stamp < now else None
-            written = partial(backfill.changed, self._folder, ".json", since)
-            found = backfill.search(self.index, now, written, self._is_over)
+            written = partial(backfill.change_times, self._folder, ".json", since)
+            found = backfill.backfill_index(self.index, now, written, self._has_ended)
         entries = self.index.entries()
-        known = readable(sorted({*entries, *found}), self.find, tell)
+        known = read_records(sorted({*entries, *found}), self.find, tell)
         jobs = {job.id: job for job in known if job and not job.stopped}
         for job in entries.keys() - jobs.keys():
-            self.index.drop(job, entries[job], partial(self._is_over, job))
+            self.index.drop(job, entries[job], partial(self._has_ended, job))
         return list(jobs.values())
 
-    def _is_over(self, job: str) -> bool:
+    def _has_ended(self, job: str) -> bool:
         try:
-            found = ClusterJobs.find(self, job)  # whoever owns it
+            found = ClusterJobStore.find(self, job)  # whoever owns it
         except CwError as error:
-            return isinstance(error, BadIdentityError)
+            return isinstance(error, InvalidNameError)
         return found is None or found.stopped
 
-    def note_end(self, job: ClusterJob) -> None:
+    def mark_inactive(self, job: ClusterJob) -> None:
         """No tree of this record runs, or is about to: it is not :meth:`active` any more."""
         self.index.drop(job.id, self.index.entries().get(job.id, ()), lambda: self.find(job.id) == job)
 
@@ -153,32 +153,32 @@ class ClusterJobs:
     def _locked(self, job: str, suffix: str) -> Iterator[None]:
         with ExitStack() as held:
             with self._own_change():
-                held.enter_context(exclusive(self._folder / f"{check_identity('job id', job)}{suffix}", job))
+                held.enter_context(job_lock(self._folder / f"{check_name('job id', job)}{suffix}", job))
             yield
 
-    def alone(self, job: str) -> AbstractContextManager[None]:
+    def lock(self, job: str) -> AbstractContextManager[None]:
         """Lock a job for a start, take or restore.
 
         :raises BusyError: it is already locked.
         """
         return self._locked(job, ".lock")
 
-    def returning(self, job: str) -> AbstractContextManager[None]:
+    def restart_lock(self, job: str) -> AbstractContextManager[None]:
         """Say that the job will be back, although its trees may end meanwhile.
 
         :raises BusyError: another command is bringing it back.
         """
         return self._locked(job, ".returning")
 
-    def is_busy(self, job: str) -> bool:
-        """Whether somebody holds :meth:`alone`."""
-        return bool(is_held(self._folder / f"{job}.lock"))
+    def is_locked(self, job: str) -> bool:
+        """Whether somebody holds :meth:`lock`."""
+        return bool(lock_is_held(self._folder / f"{job}.lock"))
 
     def is_changing(self, job: str) -> bool:
         """Whether trees that are missing may be about to appear."""
-        return bool(is_held(self._folder / f"{job}.returning")) or self.is_busy(job)
+        return bool(lock_is_held(self._folder / f"{job}.returning")) or self.is_locked(job)
 
-    def note(self, job: ClusterJob, **changes: Any) -> ClusterJob:
+    def update(self, job: ClusterJob, **changes: Any) -> ClusterJob:
         """Change fields of this incarnation's record, if it is still the newest. Returns that record."""
         now = self.find(job.id)
         if now is None or (now.incarnation, now.started) != (job.incarnation, job.started):
@@ -186,20 +186,20 @@ class ClusterJobs:
         self.save(now := replace(now, **changes))
         return now
 
-    def keep_down(self, job: ClusterJob) -> ClusterJob:
-        """Forbid recoveries of this incarnation, and return its record as :meth:`note` does. A full disk must
-        not keep a job running, so it is no error."""
+    def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
+        """Forbid recoveries of this incarnation, and return its record as :meth:`update` does. A full disk
+        must not keep a job running, so it is no error."""
         with suppress(OSError):
-            job = self.note(job, stop_asked=True)
+            job = self.update(job, stop_asked=True)
         return job
 
-    def stay(self, job: ClusterJob) -> None:
+    def clear_leaving(self, job: ClusterJob) -> None:
         """The job runs on. If the command that was to restart it has died, its next failure is its own."""
         if not self.is_changing(job.id):
-            with suppress(BusyError, OSError), self.alone(job.id):
-                self.note(job, leaving=[])
+            with suppress(BusyError, OSError), self.lock(job.id):
+                self.update(job, leaving=[])
 
-    def put_back(self, job: str, before: ClusterJob | None) -> None:
+    def roll_back(self, job: str, before: ClusterJob | None) -> None:
         """Restore the previous record after an incarnation failed to start. A stop asked meanwhile holds."""
         if before is not None:
             now = self.find(job)
@@ -208,32 +208,32 @@ class ClusterJobs:
             (self._folder / f"{job}.json").unlink(missing_ok=True)
 
     def forget(self, job: str) -> None:
-        """Remove the record of a job that has ended, and its locks. Hold :meth:`alone`."""
+        """Remove the record of a job that has ended, and its locks. Hold :meth:`lock`."""
         for kind in ("move", "json", "returning", "lock"):
-            (self._folder / f"{check_identity('job id', job)}.{kind}").unlink(missing_ok=True)
+            (self._folder / f"{check_name('job id', job)}.{kind}").unlink(missing_ok=True)
 
     def stopped_before(self, job: str, time: float) -> bool:
         """Whether `stop` has ended it everywhere before a time, in seconds since 1970."""
         record = self.find(job)
         return bool(record and record.stopped and (self._folder / f"{job}.json").stat().st_mtime < time)
 
-    def note_stop(self, job: ClusterJob) -> None:
+    def mark_stopped(self, job: ClusterJob) -> None:
         """Record that this incarnation has ended everywhere."""
         if self.find(job.id) == job:  # nobody has begun another meanwhile
             self.save(replace(job, stopped=True))
 
-    def _move_path(self, job: str) -> Path:
-        return self._folder / f"{check_identity('job id', job)}.move"
+    def _migration_path(self, job: str) -> Path:
+        return self._folder / f"{check_name('job id', job)}.move"
 
-    def begin_move(self, move: OpenMove) -> None:
+    def save_migration(self, move: OpenMigration) -> None:
         # Older versions fail at a field of `after` that they don't know.
         after = {name: value for name, value in move.after.items() if name != "start_findings"}
         with self._own_change():
-            write_json(self._move_path(move.job), asdict(replace(move, after=after)))
+            write_json(self._migration_path(move.job), asdict(replace(move, after=after)))
 
-    def open_move(self, job: str) -> OpenMove | None:
+    def open_migration(self, job: str) -> OpenMigration | None:
         """The open move of the job's present incarnation, unless that was stopped."""
-        move = read_record(self._move_path(job), OpenMove)
+        move = read_record(self._migration_path(job), OpenMigration)
         now = self.find(job) if move else None
         return (
             move
@@ -241,14 +241,14 @@ class ClusterJobs:
             else None
         )
 
-    def note_verdict(self, move: OpenMove, verdict: str) -> None:
-        if verdict == "went" and self.open_move(move.job) and (now := self.find(move.job)):
+    def record_outcome(self, move: OpenMigration, verdict: str) -> None:
+        if verdict == "went" and self.open_migration(move.job) and (now := self.find(move.job)):
             self.save(replace(move.job_after, stop_asked=now.stop_asked, start_findings=now.start_findings))
-        self.begin_move(replace(move, verdict=verdict))
+        self.save_migration(replace(move, verdict=verdict))
 
-    def close_move(self, job: str) -> None:
+    def close_migration(self, job: str) -> None:
         with self._own_change():
-            self._move_path(job).unlink(missing_ok=True)
+            self._migration_path(job).unlink(missing_ok=True)
 
     def names(self) -> list[str]:
         """All jobs ever started from here on nodes of a cluster. Costs as much as that history."""
@@ -260,7 +260,7 @@ class JobRecords(JobStore):
 
     def __init__(self, state_dir: Path) -> None:
         super().__init__(state_dir)
-        self.cluster = ClusterJobs(state_dir)
+        self.cluster = ClusterJobStore(state_dir)
 
     def on_nodes(self, job: str) -> ClusterJob | None:
         """The job that this name means, if it is on nodes of a cluster. A name means the job started last."""

@@ -13,38 +13,38 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol.migration_outcome import Verdict
-from cw_snapshot.coordinator.records.jobs.local import check_identity
-from cw_snapshot.coordinator.state import make_private, read_json, sync_folder, write_json
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.records.jobs.local import check_name
+from cw_snapshot.coordinator.state import make_private_dir, read_json, sync_folder, write_json
 from cw_snapshot.errors import CwError
 
-PROMISE = "promise.json"
+PREPARED_FILE = "promise.json"
 """In the folder of a parked tree's job; see coordinator/node/migration/commit.py."""
-FOOTPRINT = "footprint.json"
+FOOTPRINT_FILE = "footprint.json"
 """In the same folder until there is a promise: the files that were made for an arriving tree."""
 _KEPT = timedelta(days=90)
 """A node that was cut off may ask long after the move."""
 
 
-class Ledger:
+class DecisionLog:
     """Safe for any number of processes."""
 
     def __init__(self, state_dir: Path) -> None:
         self._moves = state_dir / "moves"
 
     def _folder(self, operation: str) -> Path:
-        return self._moves / check_identity("name of an operation", operation)
+        return self._moves / check_name("name of an operation", operation)
 
     def open(self, operation: str, key: str | None) -> None:
         """Prepare for a verdict, and forget old ones.
 
         :param key: given if this node decides.
         """
-        for old in make_private(self._moves).iterdir():
+        for old in make_private_dir(self._moves).iterdir():
             with suppress(FileNotFoundError):
                 if time.time() - old.stat().st_mtime > _KEPT.total_seconds():
                     shutil.rmtree(old)
-        folder = make_private(self._folder(operation))
+        folder = make_private_dir(self._folder(operation))
         if key is not None:
             write_json(folder / "key.json", key)
             sync_folder(self._moves)
@@ -56,18 +56,18 @@ class Ledger:
             return key
         return None
 
-    def verdict(self, operation: str) -> Verdict | None:
+    def outcome(self, operation: str) -> MigrationOutcome | None:
         try:
-            return Verdict(os.readlink(self._folder(operation) / "verdict"))
+            return MigrationOutcome(os.readlink(self._folder(operation) / "verdict"))
         except FileNotFoundError:
             return None
 
-    def write(self, operation: str, verdict: Verdict) -> Verdict:
+    def write(self, operation: str, verdict: MigrationOutcome) -> MigrationOutcome:
         """Write a verdict unless there is one, and return the one that stands. On the decider it is then
         durable; elsewhere it need not outlast the parked trees."""
-        folder = make_private(self._folder(operation))
+        folder = make_private_dir(self._folder(operation))
         with suppress(FileExistsError):
             (folder / "verdict").symlink_to(verdict)
         if (folder / "key.json").exists():
             sync_folder(folder)
-        return Verdict(os.readlink(folder / "verdict"))
+        return MigrationOutcome(os.readlink(folder / "verdict"))

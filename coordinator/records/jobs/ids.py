@@ -24,7 +24,7 @@ class NameNotYoursError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def prefixes(uid: int) -> list[str]:
+def id_prefixes(uid: int) -> list[str]:
     """What a user's job ids and snapshot names may begin with, before a dot."""
     with suppress(KeyError):
         # With a dot in it, one user's name could begin with another's.
@@ -33,7 +33,7 @@ def prefixes(uid: int) -> list[str]:
     return [str(uid)]
 
 
-def account_of(job: str) -> str | None:
+def owner_by_prefix(job: str) -> str | None:
     """The user of this machine whose name or uid an id begins with, as an owner."""
     prefix, dot, _ = job.partition(".")
     with suppress(KeyError, OverflowError):
@@ -45,7 +45,7 @@ def account_of(job: str) -> str | None:
 def is_named_for(job: str, owner: str) -> bool:
     """Whether an id begins with this user's or namespace's name."""
     kind, _, name = owner.partition(":")
-    names = prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
+    names = id_prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
     return job.startswith(tuple(f"{one}." for one in names))
 
 
@@ -54,7 +54,7 @@ def is_shared(job: str, one: str, other: str) -> bool:
     return is_named_for(job, one) and is_named_for(job, other)
 
 
-def fitted(name: str) -> str:
+def shorten_id(name: str) -> str:
     """A job id for a name that we compose. One that is too long ends in its hash, so it stays distinct."""
     if len(name) <= LONGEST_ID:
         return name

@@ -12,7 +12,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
 
-from cw_snapshot.coordinator.records.index.node_index import NodeIndex
+from cw_snapshot.coordinator.records.index.node_index import NodeJobIndex
 from cw_snapshot.coordinator.records.jobs.errors import (
     JobNotRunningError,
     JobOutOfSightError,
@@ -21,25 +21,31 @@ from cw_snapshot.coordinator.records.jobs.errors import (
 )
 from cw_snapshot.coordinator.records.liveness import (
     RUNNING_LOCK,
-    is_gone,
-    is_held,
-    lives,
-    lives_out_of_sight,
-    space_of,
+    absence_is_certain,
+    lock_is_held,
+    pid_namespace_of,
+    process_alive,
+    runs_elsewhere,
 )
-from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
-from cw_snapshot.coordinator.state import StateDamagedError, make_private, read_json, read_typed, write_json
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
+from cw_snapshot.coordinator.state import (
+    StateDamagedError,
+    make_private_dir,
+    read_json,
+    read_typed,
+    write_json,
+)
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import Launched, host_pid
+from cw_snapshot.snapshot.launch import LaunchedTree, host_pid
 
-_IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
-MOST_LABELS = 256
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
+MAX_LABELS = 256
 
 T = TypeVar("T")
 
 
-class BadIdentityError(CwError):
+class InvalidNameError(CwError):
     """{value!r} can't be a {what}.
 
     Fix: use letters, digits, dot, underscore and dash, at most 64, beginning with a letter or digit.
@@ -59,10 +65,10 @@ class JobNotFoundError(CwError):
     exit_code = ExitCode.NOT_FOUND
 
 
-def check_identity(what: str, value: str) -> str:
+def check_name(what: str, value: str) -> str:
     """Job ids, labels and snapshot names share one alphabet."""
-    if not _IDENTITY.fullmatch(value):
-        raise BadIdentityError(what=what, value=value)
+    if not _NAME_PATTERN.fullmatch(value):
+        raise InvalidNameError(what=what, value=value)
     return value
 
 
@@ -73,9 +79,9 @@ def parse_labels(texts: Iterable[str]) -> dict[str, str]:
         key, equals, value = text.partition("=")
         if not equals:
             raise UsageError(what=f"--label {text!r} is not of the form key=value")
-        labels[check_identity("label", key)] = check_identity("label value", value)
-    if len(labels) > MOST_LABELS:
-        raise LimitError("labels of a job", str(MOST_LABELS), str(len(labels)), "give fewer.")
+        labels[check_name("label", key)] = check_name("label value", value)
+    if len(labels) > MAX_LABELS:
+        raise LimitError("labels of a job", str(MAX_LABELS), str(len(labels)), "give fewer.")
     return labels
 
 
@@ -146,10 +152,13 @@ class JobView:
         """Whether it is running, even if not visible from here."""
         return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
 
-    def refuse_out_of_sight(self) -> None:
+    def require_visible(self) -> None:
         """:raises JobOutOfSightError, PartOfJobError: it runs, and nothing can be done to it from here."""
         if self.state is JobState.ELSEWHERE:
-            around_us = (self.record.inside, self.record.boot) == (procfs.our_space(), procfs.boot_id())
+            around_us = (self.record.inside, self.record.boot) == (
+                procfs.own_pid_namespace(),
+                procfs.boot_id(),
+            )
             raise (PartOfJobError if around_us else JobOutOfSightError)(job=self.record.id)
 
     def describe(self) -> str:
@@ -167,10 +176,10 @@ class JobStore:
 
     def __init__(self, state_dir: Path) -> None:
         self._jobs = state_dir / "jobs"
-        self.index = NodeIndex(state_dir, self._is_over)
+        self.index = NodeJobIndex(state_dir, self._has_ended)
 
     def folder(self, job: str) -> Path:
-        return self._jobs / check_identity("job id", job)
+        return self._jobs / check_name("job id", job)
 
     def lock_path(self, job: str) -> Path:
         return self.folder(job) / "lock"
@@ -195,9 +204,9 @@ class JobStore:
         """
         runs = self.knows(job) and self.find(job).runs
         if not runs and (operation := running_restore(self._jobs.parent, job)):
-            raise JobIsRestoredError(job=job, operation=operation)
+            raise JobBeingRestoredError(job=job, operation=operation)
         view = self.find(job)
-        view.refuse_out_of_sight()
+        view.require_visible()
         if view.state is not JobState.RUNNING:
             raise JobNotRunningError(job=job, state=view.describe())
         return view.record
@@ -209,7 +218,7 @@ class JobStore:
         """
         with suppress(JobNotFoundError):
             view = self.find(job)
-            view.refuse_out_of_sight()
+            view.require_visible()
             if view.state is JobState.RUNNING:
                 raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
 
@@ -218,7 +227,7 @@ class JobStore:
         return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
 
     def all(self) -> list[JobView]:
-        return list(readable(self.names(), self.find))
+        return list(read_records(self.names(), self.find))
 
     def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
         """The jobs that run. Ended ones cost nothing.
@@ -226,19 +235,21 @@ class JobStore:
         :param tell: gets the error of each damaged record.
         """
         entries = self.index.jobs()
-        found = {view.record.id: view for view in readable(entries, self.find, tell) if view.runs}
+        found = {view.record.id: view for view in read_records(entries, self.find, tell) if view.runs}
         for job in entries.keys() - found.keys():
-            self.index.drop_if_over(job, entries[job])
+            self.index.drop_if_ended(job, entries[job])
         return list(found.values())
 
-    def _is_over(self, job: str) -> bool:
+    def _has_ended(self, job: str) -> bool:
         """Whether a job has certainly ended, whoever owns it, and no move has left work for the agent."""
-        if not _IDENTITY.fullmatch(job):
+        if not _NAME_PATTERN.fullmatch(job):
             return True
         try:
             view = JobStore.find(self, job)
             record = view.record
-            lost = view.state is JobState.LOST and is_gone(Path(record.status), record.boot, record.space)
+            lost = view.state is JobState.LOST and absence_is_certain(
+                Path(record.status), record.boot, record.space
+            )
             if not (lost or view.state is JobState.ENDED):
                 return False
         except JobNotFoundError:
@@ -247,11 +258,16 @@ class JobStore:
             return False
         if self._jobs.parent.parent.name != "trees":
             return True
-        from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE  # it imports us
+        from cw_snapshot.coordinator.records.jobs.decision_log import (  # it imports us
+            FOOTPRINT_FILE,
+            PREPARED_FILE,
+        )
 
         # The lock first: its holder may yet write these files.
-        busy = is_held(self.lock_path(job))
-        return not (busy or any((self.folder(job) / name).exists() for name in (PROMISE, FOOTPRINT)))
+        busy = lock_is_held(self.lock_path(job))
+        return not (
+            busy or any((self.folder(job) / name).exists() for name in (PREPARED_FILE, FOOTPRINT_FILE))
+        )
 
     def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
         """Number and new folder for another incarnation of a job that does not run.
@@ -266,7 +282,7 @@ class JobStore:
         for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
             shutil.rmtree(copies, ignore_errors=True)
         incarnation = self.free_incarnation(job, least)
-        return incarnation, make_private(self.folder(job) / str(incarnation))
+        return incarnation, make_private_dir(self.folder(job) / str(incarnation))
 
     def free_incarnation(self, job: str, least: int) -> int:
         """The first number from `least` on that no earlier incarnation, or failed start, has used."""
@@ -278,7 +294,7 @@ class JobStore:
         return incarnation
 
     def save(self, record: JobRecord) -> None:
-        make_private(self.folder(record.id))
+        make_private_dir(self.folder(record.id))
         with self.index.adding(record.id):
             write_json(self.folder(record.id) / "job.json", asdict(record))
 
@@ -287,7 +303,7 @@ class JobStore:
         (self.folder(job) / "job.json").unlink(missing_ok=True)
 
 
-def readable(
+def read_records(
     names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None] = lambda _: None
 ) -> Iterator[T]:
     """Read the records of some jobs. A damaged one is reported and does not hide the others."""
@@ -317,7 +333,7 @@ def tree_stores(state_dir: Path) -> dict[int, JobStore]:
 def new_record(
     job: str,
     incarnation: int,
-    launched: Launched,
+    launched: LaunchedTree,
     *,
     root: int,
     command: list[str],
@@ -349,8 +365,8 @@ def new_record(
         labels=dict(labels or {}),
         restored_from=restored_from,
         ends=ends,
-        space=procfs.our_space(),
-        inside=space_of(launched.init),
+        space=procfs.own_pid_namespace(),
+        inside=pid_namespace_of(launched.init),
         owner=owner,
         standby=standby,
         start_findings=list(start_findings),
@@ -361,10 +377,10 @@ def view_of(record: JobRecord) -> JobView:
     """The state of this incarnation, now."""
     status = Path(record.status)
     # Whether it runs is asked first: a job that ends in between has written its status by then.
-    if lives(record.init, record.init_starttime, record.boot, record.space):
+    if process_alive(record.init, record.init_starttime, record.boot, record.space):
         state = JobState.RUNNING
     else:
-        state = JobState.ELSEWHERE if lives_out_of_sight(status, Path(record.log)) else JobState.LOST
+        state = JobState.ELSEWHERE if runs_elsewhere(status, Path(record.log)) else JobState.LOST
     ended = read_json(status)
     if ended is None:
         return JobView(record, state)

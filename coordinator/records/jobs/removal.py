@@ -13,14 +13,14 @@ from typing import Any
 
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobs
-from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT, PROMISE
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree_stores
-from cw_snapshot.coordinator.records.operation_records import JobIsRestoredError, running_restore
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError, running_restore
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import BusyError, exclusive
-from cw_snapshot.coordinator.trusted_paths import warn
+from cw_snapshot.coordinator.state import BusyError, job_lock
+from cw_snapshot.coordinator.trusted_paths import warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
@@ -42,7 +42,7 @@ def _stores(state_dir: Path) -> list[JobStore]:
     return [JobStore(state_dir), *tree_stores(state_dir).values()]
 
 
-def holders(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
+def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
     """The stores of this node that know the job, whole or as trees. For a user, only as theirs."""
     known = [store for store in _stores(state_dir) if store.knows(job)]
     return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
@@ -56,21 +56,25 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
     :raises JobNotEndedError, JobIsRestoredError, BusyError: it is in use.
     """
     with ExitStack() as locks:
-        locked = holders(state_dir, job, uid)
+        locked = stores_with_job(state_dir, job, uid)
         for store in locked:
-            locks.enter_context(exclusive(store.lock_path(job), job))
+            locks.enter_context(job_lock(store.lock_path(job), job))
         records = [(store, store.find(job).record) for store in locked]
         records = [(s, record) for s, record in records if uid is None or owner_of(record) == of_uid(uid)]
         if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
             return False
         if operation := running_restore(state_dir, job):
-            raise JobIsRestoredError(job=job, operation=operation)
+            raise JobBeingRestoredError(job=job, operation=operation)
         # The record may be that of an earlier stay here, while the only copy of a tree waits for its verdict.
-        if any((store.folder(job) / name).exists() for store in locked for name in (PROMISE, FOOTPRINT)):
+        if any(
+            (store.folder(job) / name).exists()
+            for store in locked
+            for name in (PREPARED_FILE, FOOTPRINT_FILE)
+        ):
             fix = f"`cw-snapshot migrate {job} --settle`, where the job was started, finishes it"
             raise BusyError(job=job, evidence=[f"a move is not settled on this node; {fix}"])
         # A restored job writes to the log of its first start, which may be in another store's folder.
-        if any(store.find(job).runs for store in holders(state_dir, job, None)):
+        if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
             raise JobNotEndedError(job=job)
         for store, record in records:
             _clear(store, record, uid)
@@ -81,7 +85,7 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
     """The record goes after the logs, so that a removal that was killed can be repeated."""
     folder = store.folder(record.id)
     for own in [entry for entry in folder.iterdir() if entry.is_dir()]:
-        if uid is None or own == Path(record.status).parent or not _is_anothers(own, uid):
+        if uid is None or own == Path(record.status).parent or not _belongs_to_other_user(own, uid):
             shutil.rmtree(own)
     store.forget(record.id)
     for rest in [entry for entry in folder.iterdir() if not entry.is_dir()]:
@@ -90,7 +94,7 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
         folder.rmdir()
 
 
-def _is_anothers(incarnation: Path, uid: int) -> bool:
+def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
     """Root may have given the id of somebody else's job to this user."""
     with suppress(FileNotFoundError):
         return (incarnation / "output.log").lstat().st_uid != uid
@@ -108,8 +112,8 @@ def _end_of(record: JobRecord) -> float:
 
 def answer(node: str, settings: Settings, question: Mapping[str, Any]) -> dict[str, bool]:
     """The agent's topic `remove`. Question: `job`; `who`, added by the agent. Answer: `removed`."""
-    job, uid = question["job"], caller_context.ordinary_user(question["who"])
-    if not holders(settings.state_dir, job, uid):
+    job, uid = question["job"], caller_context.ordinary_uid(question["who"])
+    if not stores_with_job(settings.state_dir, job, uid):
         return {"removed": False}
     with audit.action(settings, "remove", job=job, nodes=[node], who=question["who"]):
         return {"removed": remove(settings.state_dir, job, uid)}
@@ -125,11 +129,11 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
                     with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
                         remove(settings.state_dir, job, None, before)
             yield
-    jobs = ClusterJobs(settings.state_dir)
+    jobs = ClusterJobStore(settings.state_dir)
     for job in jobs.names():
         with suppress(CwError, OSError):
             if jobs.stopped_before(job, before):
-                with audit.action(settings, "remove", job=job, who=who), jobs.alone(job):
+                with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
                     if jobs.stopped_before(job, before):
                         jobs.forget(job)
         yield
@@ -146,7 +150,7 @@ def expire_in_background(settings: Settings) -> None:
                     time.sleep((time.thread_time() - began) * _SWEEP_PARTS)
                     began = time.thread_time()
             except (OSError, ValueError) as error:
-                warn(f"ended jobs could not be listed: {error}")
+                warn_once(f"ended jobs could not be listed: {error}")
             time.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
 
     if age := settings.keep_ended_jobs_for:

@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_identity
-from cw_snapshot.coordinator.records.liveness import lives
-from cw_snapshot.coordinator.state import make_private, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, check_name
+from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.state import make_private_dir, read_json, write_json
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -29,7 +29,7 @@ def builds_registry(state_dir: Path) -> Path:
     return state_dir / "standbys" / "builds"
 
 
-def note_saved(record: JobRecord) -> None:
+def mark_saved(record: JobRecord) -> None:
     """Before `take --stop` kills a job, let its standby learn why."""
     if record.standby:
         with suppress(OSError):  # a full disk only costs the exit status
@@ -46,7 +46,7 @@ def container_log(folder: Path) -> Path:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class TargetContainer:
     """A container that is to get one tree."""
 
     placeholder: Placeholder
@@ -70,7 +70,7 @@ class Standby:
     tree: int
     trees: int
     node: str
-    target: Target
+    target: TargetContainer
     findings: list[dict[str, Any]] = field(default_factory=list)
     """About a start in its container: see :mod:`start_findings`."""
     connects_early: bool = False
@@ -81,10 +81,12 @@ class Standby:
         target = {**told["target"], "placeholder": Placeholder(**told["target"]["placeholder"])}
         findings = told.get("findings", [])  # older agents look for none
         early = told.get("connects_early", False)
-        return cls(told["job"], told["tree"], told["trees"], told["node"], Target(**target), findings, early)
+        return cls(
+            told["job"], told["tree"], told["trees"], told["node"], TargetContainer(**target), findings, early
+        )
 
 
-class Standbys:
+class StandbyRegistry:
     """Every file is named after a process, and means nothing once that has exited."""
 
     def __init__(self, state_dir: Path) -> None:
@@ -92,8 +94,8 @@ class Standbys:
 
     def bind(self, init: int, job: str) -> str:
         """Tie a container, named by its first process, to the first job it asks for. Returns that job."""
-        for old in make_private(self._folder).glob("[0-9]*"):
-            if not _lives(old):
+        for old in make_private_dir(self._folder).glob("[0-9]*"):
+            if not _process_alive(old):
                 old.unlink(missing_ok=True)
         path = self._path(init, "job")
         with suppress(FileExistsError):
@@ -111,14 +113,14 @@ class Standbys:
             path.unlink()
 
     def waiting(self, job: str) -> list[Standby]:
-        found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _lives(path))
+        found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
         return [Standby.from_json(told) for told in found if told and told["job"] == job]
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
         """Leave the answer of a job's lead for a standby."""
-        write_json(self._folder / f"{check_identity('standby', key)}.answer", answer, durable=False)
+        write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 
-    def take_answer(self, key: str) -> dict[str, Any] | None:
+    def pop_answer(self, key: str) -> dict[str, Any] | None:
         path = self._folder / f"{key}.answer"
         answer: dict[str, Any] | None = read_json(path)
         if answer is not None:
@@ -129,11 +131,11 @@ class Standbys:
         return self._folder / f"{process_key(pid, procfs.read_stat(pid).starttime)}.{kind}"
 
 
-def _lives(path: Path) -> bool:
+def _process_alive(path: Path) -> bool:
     return pid_of(path.stem) is not None
 
 
 def pid_of(key: str) -> int | None:
     """The pid in a :func:`process_key`, if that process is still running."""
     pid, starttime = map(int, key.split("-"))
-    return pid if lives(pid, starttime, procfs.boot_id()) else None
+    return pid if process_alive(pid, starttime, procfs.boot_id()) else None

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import Finding, refusals, together
+from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _LONGEST = 600
 """Characters of evidence, which a job's user can make as long as they like."""
@@ -24,19 +24,19 @@ class StartRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def to_keep(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:
+def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:
     """Findings in the form of a record.
 
     :param strict: the setting `strict_start`.
     :raises StartRefusedError: there are some, and `strict` is set.
     """
-    found = [replace(one, evidence=one.evidence[:_LONGEST]) for one in together(findings)]
+    found = [replace(one, evidence=one.evidence[:_LONGEST]) for one in merge_similar(findings)]
     if found and strict:
         raise StartRefusedError(job=job, evidence=list(map(str, found)))
     return [one.to_json() for one in found]
 
 
-def read(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
+def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
     """The findings of a record, or of another node.
 
     :param place: the node or container, to be named in their evidence.
@@ -48,5 +48,5 @@ def read(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
 def warnings(job: str, kept: Iterable[Mapping[str, Any]]) -> list[str]:
     """One line for each finding of a record."""
     loud = " IS NOT PROTECTED"
-    lines = (f"warning: job {job}{loud if refusals([one]) else ''}: {one}" for one in read(kept))
+    lines = (f"warning: job {job}{loud if refusals([one]) else ''}: {one}" for one in from_record(kept))
     return [" ".join(line.split()) for line in lines]

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, JobView, view_of
-from cw_snapshot.coordinator.records.liveness import lives
+from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
@@ -47,7 +47,7 @@ def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
     :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
     """
     view = store.find(job)
-    view.refuse_out_of_sight()
+    view.require_visible()
     if view.state is not JobState.RUNNING:
         return view
     record = view.record
@@ -66,7 +66,7 @@ def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
     return view
 
 
-def wait_for_remains(store: JobStore, job: str) -> None:
+def wait_for_remaining_processes(store: JobStore, job: str) -> None:
     """Wait, for a limited time, until the processes of a job that has ended are gone.
 
     A job ends with its root. The others keep their ports and connections until their memory is freed
@@ -75,12 +75,12 @@ def wait_for_remains(store: JobStore, job: str) -> None:
     if not store.knows(job) or (view := store.find(job)).state is not JobState.ENDED or view.record.standby:
         return
     deadline = time.monotonic() + deadlines.DISCARD.total_seconds()
-    while _has_remains(view.record) and time.monotonic() < deadline:
+    while _has_remaining_processes(view.record) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
 
 
-def _has_remains(record: JobRecord) -> bool:
-    while lives(record.init, record.init_starttime, record.boot, record.space):
+def _has_remaining_processes(record: JobRecord) -> bool:
+    while process_alive(record.init, record.init_starttime, record.boot, record.space):
         with suppress(procfs.ProcessGoneError):  # its children are cw-init's now: look again
             return not all(map(looks_like_shadow, procfs.children(record.init)))
     return False

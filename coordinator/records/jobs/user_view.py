@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs, JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.ids import is_shared
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobStore,
     JobView,
-    readable,
+    read_records,
     tree_store,
     tree_stores,
 )
@@ -33,7 +33,7 @@ class JobIdTakenError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def keeps_id(job: JobView | ClusterJob, claimant: str) -> bool:
+def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
     """Whether a job keeps its id from an owner. It does even after its end, unless the two share it."""
     if isinstance(job, JobView):
         name, owner, over = job.record.id, owner_of(job.record), not job.runs
@@ -42,7 +42,7 @@ def keeps_id(job: JobView | ClusterJob, claimant: str) -> bool:
     return owner != claimant and not (over and is_shared(name, owner, claimant))
 
 
-class _OwnClusterJobs(ClusterJobs):
+class _UserClusterJobStore(ClusterJobStore):
     def __init__(self, state_dir: Path, owner: str) -> None:
         super().__init__(state_dir)
         self._owner = owner
@@ -52,13 +52,13 @@ class _OwnClusterJobs(ClusterJobs):
         return found if found and owner_of(found) == self._owner else None
 
     def names(self) -> list[str]:
-        return [job.id for job in readable(super().names(), self.find, lambda _: None) if job]
+        return [job.id for job in read_records(super().names(), self.find, lambda _: None) if job]
 
     def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
         return super().active()  # a damaged record may be anybody's
 
     def refuse_foreign(self, job: str) -> None:
-        if (found := super().find(job)) and keeps_id(found, self._owner):
+        if (found := super().find(job)) and blocks_id(found, self._owner):
             raise JobIdTakenError(job=job)
 
     def save(self, record: ClusterJob) -> None:
@@ -66,15 +66,15 @@ class _OwnClusterJobs(ClusterJobs):
         super().save(record)
 
 
-class OwnJobs(JobRecords):
+class UserJobRecords(JobRecords):
     """The jobs of one uid."""
 
-    cluster: _OwnClusterJobs
+    cluster: _UserClusterJobStore
 
     def __init__(self, state_dir: Path, uid: int) -> None:
         super().__init__(state_dir)
         self._owner = of_uid(uid)
-        self.cluster = _OwnClusterJobs(state_dir, self._owner)
+        self.cluster = _UserClusterJobStore(state_dir, self._owner)
 
     def find(self, job: str) -> JobView:
         view = super().find(job)
@@ -83,10 +83,10 @@ class OwnJobs(JobRecords):
         return view
 
     def knows(self, job: str) -> bool:
-        return any(readable([job], self.find, lambda _: None))
+        return any(read_records([job], self.find, lambda _: None))
 
     def all(self) -> list[JobView]:
-        return list(readable(super().names(), self.find, lambda _: None))
+        return list(read_records(super().names(), self.find, lambda _: None))
 
     def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
         return super().all_running()  # a damaged record may be anybody's
@@ -97,9 +97,9 @@ class OwnJobs(JobRecords):
     def refuse_if_running(self, job: str) -> None:
         """Every start and restore calls this under the job's lock.
 
-        :raises JobIdTakenError: the id is another owner's: see :func:`keeps_id`.
+        :raises JobIdTakenError: the id is another owner's: see :func:`blocks_id`.
         """
-        if super().knows(job) and keeps_id(super().find(job), self._owner):
+        if super().knows(job) and blocks_id(super().find(job), self._owner):
             raise JobIdTakenError(job=job)
         self.cluster.refuse_foreign(job)
         super().refuse_if_running(job)
@@ -111,6 +111,8 @@ def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
     return {v.record.id for store in stores for v in store.all_running() if owner_of(v.record) == owner}
 
 
-def trees_for(state_dir: Path, tree: int, uid: int | None) -> JobStore:
+def user_tree_store(state_dir: Path, tree: int, uid: int | None) -> JobStore:
     """:func:`tree_store` as a user sees it; all of it for None."""
-    return tree_store(state_dir, tree) if uid is None else OwnJobs(state_dir / "trees" / str(tree), uid)
+    return (
+        tree_store(state_dir, tree) if uid is None else UserJobRecords(state_dir / "trees" / str(tree), uid)
+    )

@@ -12,21 +12,21 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.records.liveness import lives
+from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,
     RUNNING,
-    by_age,
-    is_part,
+    is_node_part,
+    operations_by_age,
     read_progress,
     read_record,
-    standing,
+    status_of,
 )
 from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
-_GO_AWAY = timedelta(seconds=5)
+_EXIT_TIMEOUT = timedelta(seconds=5)
 """A command reports and exits when its operation ends; a program that uses us as a library does not."""
 
 
@@ -88,7 +88,7 @@ _STATE = {
 }
 
 
-def ended_in(record: dict[str, Any]) -> str:
+def describe_outcome(record: dict[str, Any]) -> str:
     """The outcome of a finished operation, as readable text."""
     if record["outcome"] == "ok":
         return "it succeeded"
@@ -96,42 +96,42 @@ def ended_in(record: dict[str, Any]) -> str:
 
 
 @contextmanager
-def _command_of(folder: Path) -> Iterator[tuple[int, bool]]:
+def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
     """A pidfd of the command that runs an operation, and whether it runs. When it does not, the operation
     has ended.
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: it can't be reached.
     """
     record = read_record(folder)
-    if is_part(folder.name):
+    if is_node_part(folder.name):
         raise OperationPartError(operation=folder.name, whole=folder.name.partition(".")[0])
     fd = -1
-    if standing(record) == RUNNING:
+    if status_of(record) == RUNNING:
         command = record["command"]
         try:
             fd = os.pidfd_open(command["pid"])
         except ProcessLookupError:
             fd = -1
         # Open the pidfd before checking, so that it refers to the process we check.
-        if fd >= 0 and not lives(**command):
+        if fd >= 0 and not process_alive(**command):
             os.close(fd)
             fd = -1
     try:
         if fd < 0:
-            _outcome(folder)
+            _final_record(folder)
         yield fd, fd >= 0
     finally:
         if fd >= 0:
             os.close(fd)
 
 
-def _outcome(folder: Path) -> dict[str, Any]:
+def _final_record(folder: Path) -> dict[str, Any]:
     """The record of an operation that has ended.
 
     :raises OperationElsewhereError, OperationDiedError: it has not, and its command is not here.
     """
     record = read_record(folder)
-    stands = standing(record)
+    stands = status_of(record)
     if stands == ELSEWHERE:
         raise OperationElsewhereError(operation=folder.name, host=record["who"]["host"])
     if stands in (DIED, RUNNING, "unknown"):
@@ -151,27 +151,33 @@ def abort(folder: Path) -> dict[str, Any]:
     :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
     """
-    with _command_of(folder) as (command, runs):
+    with _open_command(folder) as (command, runs):
         if not runs:
-            raise OperationEndedError(operation=folder.name, outcome=ended_in(read_record(folder)))
+            raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
         with suppress(ProcessLookupError):  # it is already exiting
             signal.pidfd_send_signal(command, signal.SIGTERM)
         _await(folder, command)
-    record = _outcome(folder)
+    record = _final_record(folder)
     if record["outcome"] == "ok":
         raise AbortedTooLateError(operation=folder.name)
     return record
 
 
-def end_takes_and_moves(state_dir: Path, job: str, patience: timedelta) -> list[str]:
+def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
     """Abort those of a job, and kill commands that need longer than `patience`. Returns the operations."""
     ended = []
-    for folder in by_age(state_dir):
-        record = {} if is_part(folder.name) else read_record(folder)
-        if record.get("job") == job and record["kind"] in ("take", "migrate") and standing(record) == RUNNING:
+    for folder in operations_by_age(state_dir):
+        record = {} if is_node_part(folder.name) else read_record(folder)
+        if (
+            record.get("job") == job
+            and record["kind"] in ("take", "migrate")
+            and status_of(record) == RUNNING
+        ):
             ended.append(folder.name)
-            with suppress(OperationDiedError, ProcessLookupError), _command_of(folder) as (command, runs):
-                for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, _GO_AWAY)) if runs else ():
+            with suppress(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
+                for number, limit in (
+                    ((signal.SIGTERM, patience), (signal.SIGKILL, _EXIT_TIMEOUT)) if runs else ()
+                ):
                     signal.pidfd_send_signal(command, number)
                     gone = select.poll()
                     gone.register(command, select.POLLIN)
@@ -184,10 +190,10 @@ def wait(folder: Path) -> dict[str, Any]:
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
     """
-    with _command_of(folder) as (command, runs):
+    with _open_command(folder) as (command, runs):
         if runs:
             _await(folder, command)
-    return _outcome(folder)
+    return _final_record(folder)
 
 
 def _await(folder: Path, command: int) -> None:
@@ -196,7 +202,7 @@ def _await(folder: Path, command: int) -> None:
     gone.register(command, select.POLLIN)
     ended: float | None = None
     while not gone.poll(_POLL.total_seconds() * 1e3):
-        if ended is None and standing(read_record(folder)) != RUNNING:
+        if ended is None and status_of(read_record(folder)) != RUNNING:
             ended = time.monotonic()
-        if ended is not None and time.monotonic() > ended + _GO_AWAY.total_seconds():
+        if ended is not None and time.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
             return

@@ -15,15 +15,15 @@ from typing import NamedTuple
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.state import StateDamagedError, read_json, write_json
 
-MOST_JOBS = 1000
+MAX_JOBS = 1000
 """How many jobs keep their newest records beyond `keep_operations`."""
 _INDEX = "operations-index.json"
 _NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
-_BEGINS = timedelta(minutes=1)
+_STARTUP_GRACE = timedelta(minutes=1)
 """A younger folder without a record belongs to an operation that is just starting."""
 
 
-class Entry(NamedTuple):
+class OperationSummary(NamedTuple):
     """What decides whether the record of an operation that has ended is kept."""
 
     owner: str
@@ -34,7 +34,7 @@ class Entry(NamedTuple):
     """In nanoseconds since 1970. It orders the records of one second."""
 
 
-def newest_of_jobs(entries: Mapping[str, Entry], most_jobs: int = MOST_JOBS) -> set[str]:
+def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX_JOBS) -> set[str]:
     """Each job's newest record, and that of its newest snapshot, which `recover` reads.
 
     With too many jobs, the owner who has most of them loses the oldest.
@@ -52,7 +52,7 @@ def newest_of_jobs(entries: Mapping[str, Entry], most_jobs: int = MOST_JOBS) -> 
     return {name for job in sorted(jobs, key=rank.__getitem__)[:most_jobs] for name in jobs[job]}
 
 
-def to_forget(
+def expired_records(
     names: Sequence[str],
     now: datetime,
     most: int,
@@ -72,23 +72,23 @@ def to_forget(
     return [name for name in ours if (name in surplus or _time(name) < oldest) and not keep(name)]
 
 
-def forget_old(state_dir: Path, most: int, longest: timedelta) -> None:
+def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
     """Delete old records; never that of a running operation. Best effort."""
-    folder = records.folder_of(state_dir)
+    folder = records.operations_dir(state_dir)
 
     def runs(name: str) -> bool:
         record = records.read_record(folder / name)
         if record:
-            return records.standing(record) in (records.RUNNING, records.ELSEWHERE)
+            return records.status_of(record) in (records.RUNNING, records.ELSEWHERE)
         try:
-            return time.time() - (folder / name).stat().st_mtime < _BEGINS.total_seconds()
+            return time.time() - (folder / name).stat().st_mtime < _STARTUP_GRACE.total_seconds()
         except OSError:
             return False
 
     with suppress(OSError):
         names = [path.name for path in folder.iterdir()]
         newest = newest_of_jobs(_entries(state_dir, names)) if len(names) > most else ()
-        for name in to_forget(names, datetime.now(UTC), most, longest, runs, newest):
+        for name in expired_records(names, datetime.now(UTC), most, longest, runs, newest):
             shutil.rmtree(folder / name, ignore_errors=True)
 
 
@@ -96,13 +96,16 @@ def _time(name: str) -> str:
     return name.partition("-")[0]
 
 
-def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, Entry]:
+def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummary]:
     """An index spares reading each record more than once. Its entries never change, so it needs no lock,
     and whatever it lacks is read again."""
-    known: dict[str, Entry] = {}
+    known: dict[str, OperationSummary] = {}
     with suppress(StateDamagedError, AttributeError, TypeError, ValueError):
         rows = read_json(state_dir / _INDEX).items()
-        known = {name: Entry(str(who), str(job), bool(made), int(at)) for name, (who, job, made, at) in rows}
+        known = {
+            name: OperationSummary(str(who), str(job), bool(made), int(at))
+            for name, (who, job, made, at) in rows
+        }
     entries = {name: entry for name in names if (entry := known.get(name) or _entry(state_dir, name))}
     if entries != known:
         with suppress(OSError):  # a full disk must not keep us from making room
@@ -110,11 +113,13 @@ def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, Entry]:
     return entries
 
 
-def _entry(state_dir: Path, name: str) -> Entry | None:
-    folder = records.folder_of(state_dir) / name
+def _entry(state_dir: Path, name: str) -> OperationSummary | None:
+    folder = records.operations_dir(state_dir) / name
     with suppress(OSError, KeyError, TypeError, AttributeError):  # just starting, deleted or damaged
         record = records.read_record(folder)
-        if records.standing(record) not in (records.RUNNING, records.ELSEWHERE):
+        if records.status_of(record) not in (records.RUNNING, records.ELSEWHERE):
             made = record["kind"] == "take" and bool(records.snapshot_of(folder, record))
-            return Entry(str(record.get("owner", "")), str(record["job"]), made, folder.stat().st_mtime_ns)
+            return OperationSummary(
+                str(record.get("owner", "")), str(record["job"]), made, folder.stat().st_mtime_ns
+            )
     return None

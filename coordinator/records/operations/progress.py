@@ -46,15 +46,15 @@ class ProgressFile:
             self._first = False
             self._write()
             return
-        self._note()
+        self._schedule_write()
 
     def done(self, node: str, done: int, total: int) -> None:
         """Record how many bytes of a phase a node has completed."""
         with self._lock:
             self._nodes[node] = {"done_bytes": done, "total_bytes": total}
-        self._note()
+        self._schedule_write()
 
-    def _note(self) -> None:
+    def _schedule_write(self) -> None:
         if self._thread is None and not self._closed.is_set():
             self._thread = threading.Thread(target=self._run, name="progress", daemon=True)
             with suppress(RuntimeError):  # no more threads

@@ -24,14 +24,14 @@ from cw_snapshot.coordinator.records.operation_records import (
     RECORD,
     RECOVERABLE,
     RUNNING,
-    folder_of,
     host,
+    operations_dir,
 )
-from cw_snapshot.coordinator.records.operations.expiry import forget_old
+from cw_snapshot.coordinator.records.operations.expiry import delete_old_records
 from cw_snapshot.coordinator.records.operations.progress import ProgressFile
-from cw_snapshot.coordinator.records.requester import who
+from cw_snapshot.coordinator.records.requester import identify_requester
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import NoStateDirError, make_private, write_json
+from cw_snapshot.coordinator.state import NoStateDirError, make_private_dir, write_json
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -103,7 +103,7 @@ def open_log(path: Path) -> BinaryIO:
     return os.fdopen(fd, "rb")
 
 
-def new_name(kind: str) -> str:
+def new_operation_id(kind: str) -> str:
     """Name of a new operation: the time plus a random suffix."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{kind}-{secrets.token_hex(4)}"
 
@@ -124,7 +124,7 @@ def operation(
     :param nodes: the nodes it runs on; None for this one.
     :param name: the name of an operation started elsewhere; None for a new one.
     """
-    name = name or new_name(kind)
+    name = name or new_operation_id(kind)
     what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
     trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
     with (
@@ -149,7 +149,7 @@ def _recorded(
     nodes: Sequence[str] | None,
     name: str,
 ) -> Iterator[Operation]:
-    folder = make_private(folder_of(settings.state_dir) / name)
+    folder = make_private_dir(operations_dir(settings.state_dir) / name)
     op = Operation(name, kind, job, folder)
     record: dict[str, Any] = {
         "schema": "cw-snapshot/operation/1",
@@ -157,18 +157,20 @@ def _recorded(
         "kind": kind,
         "job": job,
         "nodes": [op.node] if nodes is None else list(nodes),
-        "who": who() | {"host": host()},  # where the pid below counts
+        "who": identify_requester() | {"host": host()},  # where the pid below counts
         "begun": now_text(),
         "outcome": RUNNING,
         "command": {
             "pid": os.getpid(),
             "starttime": procfs.read_stat(os.getpid()).starttime,
             "boot": procfs.boot_id(),
-            "space": procfs.our_space(),
+            "space": procfs.own_pid_namespace(),
         },
         **details,
     }
-    forget_old(settings.state_dir, settings.keep_operations, settings.keep_operations_for)  # may make room
+    delete_old_records(
+        settings.state_dir, settings.keep_operations, settings.keep_operations_for
+    )  # may make room
     try:
         write_json(folder / RECORD, record)
     except OSError as error:

@@ -9,14 +9,14 @@ from statistics import median
 from typing import Any
 
 from cw_snapshot.coordinator.state import StateDamagedError, read_json
-from cw_snapshot.snapshot.cost.predict import Rates
+from cw_snapshot.snapshot.cost.predict import MeasuredRates
 
 ASSUMED_RATE_OF_CORE = 80 << 20
 """Bytes per second that one core reads, hashes and compresses beside a busy job, if there is no history.
 Conservative: assumes tensors with few known or zero pages."""
-_LOOKED_AT = 200
+_MAX_RECORDS = 200
 """How many recent records to read, at 0.1 ms each."""
-_USED = 5
+_MEDIAN_TAKES = 5
 """How many recent takes the median covers."""
 _LEAST_FOR_RATE = 64 << 20
 """The smallest take that counts, in bytes. Fixed costs dominate smaller ones."""
@@ -47,7 +47,7 @@ def past_takes(state_dir: Path) -> Iterator[PastTake]:
     """Takes that succeeded on this node, newest first."""
     folder = state_dir / "operations"
     names = sorted((p.name for p in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
-    for name in names[:_LOOKED_AT]:
+    for name in names[:_MAX_RECORDS]:
         try:
             record = read_json(folder / name / "operation.json")
         except StateDamagedError:
@@ -68,7 +68,7 @@ def _past_take(record: Any) -> PastTake | None:
             result["pages"]["stored_bytes"],
             result["store_seconds"],
             _pause_ratio(result),
-            _gpu_pace(result),
+            _gpu_seconds_per_byte(result),
             _nccl_seconds(result),
         )
     except (KeyError, TypeError):  # written by a version that recorded less
@@ -86,7 +86,7 @@ def _pause_ratio(result: Mapping[str, Any]) -> float | None:
     return float(actual / modelled) if modelled else None
 
 
-def _gpu_pace(result: Mapping[str, Any]) -> float | None:
+def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
     parts, nbytes = result.get("pause_parts_seconds", {}), (result["predicted"] or {}).get("gpu_bytes")
     if not nbytes or not {"held", "went"} <= parts.keys():
         return None
@@ -100,19 +100,21 @@ def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
     return float(parts["locked"] + parts["went"] - parts["released"]) if "released" in parts else None
 
 
-def rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> Rates:
+def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> MeasuredRates:
     """What to expect of the next take of `job` into `repository`.
 
     :param takes: newest first.
     """
-    of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][:_USED]
-    into = [t for t in takes if t.repository == repository][:_USED]
-    factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_USED])
+    of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][
+        :_MEDIAN_TAKES
+    ]
+    into = [t for t in takes if t.repository == repository][:_MEDIAN_TAKES]
+    factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_MEDIAN_TAKES])
     assumed = float(ASSUMED_RATE_OF_CORE * cores)
-    found = Rates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
-    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace][:_USED]:
+    found = MeasuredRates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
+    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace][:_MEDIAN_TAKES]:
         found = replace(found, gpu_seconds_per_byte=median(gpu_paces))
-    if nccl := [t.nccl_seconds for t in takes if t.job == job and t.nccl_seconds][:_USED]:
+    if nccl := [t.nccl_seconds for t in takes if t.job == job and t.nccl_seconds][:_MEDIAN_TAKES]:
         found = replace(found, nccl_seconds=median(nccl))
     for chosen, source in (
         (of_job, "earlier takes of this job"),

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
 
 KEY = "opens"
-"""In a tree's metadata: :func:`of_others`. Snapshots of the first two releases lack it, and :data:`GIVEN`."""
+"""In a tree's metadata: :func:`of_non_regular_files`. Snapshots of the first two releases lack it, and
+:data:`GIVEN`.
+"""
 GIVEN = "given_streams"
 """In a tree's metadata: the paths of the standard streams that root has opened for the job."""
 GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
@@ -34,7 +36,7 @@ def of_record(record: FileRecord) -> int:
     return of_flags(record.flags, mapped=record.mapped)
 
 
-def entered(folder: Path) -> set[int]:
+def working_folder_ids(folder: Path) -> set[int]:
     """The ids of the working and root folders in criu's images."""
     found = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
     return {file_id for fs in found for file_id in (fs.cwd_id, fs.root_id)}
@@ -43,7 +45,7 @@ def entered(folder: Path) -> set[int]:
 def of_entry(reg: Any, working: Collection[int]) -> int:
     """For an entry of files.img. A descriptor's always has a flag, if only O_LARGEFILE.
 
-    :param working: see :func:`entered`.
+    :param working: see :func:`working_folder_ids`.
     """
     if reg.id in working:
         return os.X_OK | (of_flags(reg.flags) if reg.flags else 0)
@@ -63,17 +65,17 @@ def made_by_criu(folder: Path, entries: Iterable[Any]) -> set[int]:
     return images.remapped(folder) | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}
 
 
-def of_others(folder: Path) -> dict[str, int]:
+def of_non_regular_files(folder: Path) -> dict[str, int]:
     """By path, the folders, FIFOs, devices and inotify watches in criu's images."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    made, working, found = made_by_criu(folder, entries), entered(folder), dict[str, int]()
+    made, working, found = made_by_criu(folder, entries), working_folder_ids(folder), dict[str, int]()
     for entry in entries:
         uses = [(os.fsdecode(watch.f_handle.path), os.R_OK) for watch in entry.ify.wd]
         reg = entry.reg
         if reg.mode and not (stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode) or reg.ext or entry.id in made):
             uses.append((absolute(reg.name), of_entry(reg, working)))
         for path, wanted in uses:
-            if path and not path.startswith(KERNEL_S_OWN):
+            if path and not path.startswith(KERNEL_FS_PREFIXES):
                 found[path] = found.get(path, 0) | wanted
     return found
 
@@ -94,7 +96,7 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
     return sorted({*before, *(path for name, _, path in options if name in ("--stdin", "--stdout"))})
 
 
-def given_of(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
+def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
     """At a restore. An older snapshot's streams count as given if they can have been.
 
     :param by_pid: the job was not started by `run`.

@@ -18,14 +18,14 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.access import access_modes as uses
 from cw_snapshot.snapshot.files.access import watch_checks
 from cw_snapshot.snapshot.files.access.owner import DeniedError, OwnerAccess
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute
-from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError, foreign
-from cw_snapshot.snapshot.files.special.watches import STAND_IN
-from cw_snapshot.snapshot.files.take.required_paths import Need, imaged
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
+from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError, why_wrong_owner
+from cw_snapshot.snapshot.files.special.watches import SUBSTITUTE_PREFIX
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, from_images
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look, look_at_name
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, lstat_path, stat_path
 
 _TERMINALS = ("/dev/pts/", "/dev/ptmx")
 _LINK_ITSELF = os.O_PATH | os.O_NOFOLLOW
@@ -65,7 +65,7 @@ class OpenedFiles:
             path = absolute(entry.reg.name)
             if access.sandbox:  # its user can mount any file of the host anywhere, also below /proc and /sys
                 self._named[entry.id] = path
-            if path.startswith(KERNEL_S_OWN):
+            if path.startswith(KERNEL_FS_PREFIXES):
                 continue
             if entry.id in deleted:
                 self._check_name(str(Path(path).parent))
@@ -73,23 +73,23 @@ class OpenedFiles:
                 plain.append(entry.reg)
             elif exposed := self._check_name(path):
                 self._exposed[entry.id] = exposed
-        for place in imaged(folder, root):
-            if place.need is Need.SOCKET:
+        for place in from_images(folder, root):
+            if place.need is PathKind.SOCKET:
                 self._check_name(place.path)
-        working = uses.entered(folder)
-        watching = self._watching(entries) if access.who else []
+        working = uses.working_folder_ids(folder)
+        watching = self._watch_paths(entries) if access.who else []
         access.call(lambda: self._check_names(plain, working, watching))
 
-    def _watching(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
+    def _watch_paths(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
         """The id, watch descriptor and path of each inotify watch. A stand-in has no descriptor here: criu
         may prefer a deleted file of the job's to it. Only in a sandbox is it the owner's, and checked."""
         found = []
         for entry in entries:
             for watch in entry.ify.wd:
                 path = os.fsdecode(watch.f_handle.path)
-                if not path.startswith((*KERNEL_S_OWN, f"{self._folder}/", STAND_IN)):
+                if not path.startswith((*KERNEL_FS_PREFIXES, f"{self._folder}/", SUBSTITUTE_PREFIX)):
                     found.append((entry.id, watch.wd, path))
-                elif self._access.sandbox and path.startswith(STAND_IN):
+                elif self._access.sandbox and path.startswith(SUBSTITUTE_PREFIX):
                     found.append((entry.id, 0, path))
         return found
 
@@ -120,7 +120,7 @@ class OpenedFiles:
                 self._reached[file_id, held.stat.st_dev, held.stat.st_ino] = held.stat.st_ctime_ns, wanted
                 if isinstance(self._root, ContainerRoot):
                     return "" if path.startswith(_TERMINALS) else path
-                if always or held.exposed or self._only_runs(held.fd, path, wanted):
+                if always or held.exposed or self._is_execute_only(held.fd, path, wanted):
                     return os.readlink(held.path)
                 return ""
         except DeniedError as denied:
@@ -130,7 +130,7 @@ class OpenedFiles:
         except OSError:  # criu makes terminals itself, and reports what else is missing
             return "" if path.startswith("/dev/pts/") else path
 
-    def _only_runs(self, fd: int, path: str, wanted: int) -> bool:
+    def _is_execute_only(self, fd: int, path: str, wanted: int) -> bool:
         """Whether the owner may only execute a file, so that no descriptor of it must turn up."""
         try:
             self._access.require(fd, path, wanted)
@@ -139,7 +139,7 @@ class OpenedFiles:
         return False
 
     def _check_owner(self, file_id: int, now: os.stat_result) -> None:
-        if (record := self._records.get(file_id)) and (why := foreign(record, now)):
+        if (record := self._records.get(file_id)) and (why := why_wrong_owner(record, now)):
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
@@ -181,7 +181,7 @@ class OpenedFiles:
         """The name proves nothing here: a file of the host may have the same."""
         try:
             same = os.path.samestat(
-                (look_at_name if stat.S_ISLNK(opened.st_mode) else look)(path, self._root), opened
+                (lstat_path if stat.S_ISLNK(opened.st_mode) else stat_path)(path, self._root), opened
             )
         except OSError as error:
             return f"it can't be opened: {error.strerror}"
@@ -208,7 +208,7 @@ class OpenedFiles:
             finally:
                 os.close(fd)
         for file_id, fdinfo in watching.items():
-            if lines := list(watch_checks.strays(self._access, fdinfo, self._watches[file_id])):
+            if lines := list(watch_checks.misplaced_watches(self._access, fdinfo, self._watches[file_id])):
                 raise FilesDifferError(count=len(lines), evidence=lines)
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:

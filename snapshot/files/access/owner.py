@@ -16,16 +16,16 @@ from typing import TypeVar
 
 from cw_snapshot.snapshot.files.access import access_modes as uses
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
-from cw_snapshot.snapshot.files.restore.comparison import redirected
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.files.restore.comparison import redirected_path
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import Held, hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path
 
 _T = TypeVar("_T")
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
-_HOW = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and writing"}
+_ACCESS_TEXT = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and writing"}
 
 
 class DeniedError(Exception):
@@ -65,7 +65,7 @@ class OwnerAccess:
         return credentials.call_as(self.who, work)
 
     @contextmanager
-    def hold(self, path: str, wanted: int, *, may_run: bool = False) -> Iterator[Held]:
+    def hold(self, path: str, wanted: int, *, may_run: bool = False) -> Iterator[PathHandle]:
         """Within :meth:`call`, hold a file that the job may have open so.
 
         :param may_run: for reading, it is enough that the owner may execute it.
@@ -73,28 +73,28 @@ class OwnerAccess:
         """
         with ExitStack() as stack:
             try:
-                held = stack.enter_context(hold(path, self.root))
+                held = stack.enter_context(open_path(path, self.root))
                 self._require(held.fd, wanted, may_run)
             except OSError as error:
                 if error.errno not in _DENIED or self.who is None:
                     raise
-                if not self.is_ours(path, wanted):
-                    raise self._denied(f"open it{_HOW.get(wanted & ~os.X_OK, '')}", error) from error
+                if not self.is_supplied_by_root(path, wanted):
+                    raise self._denied(f"open it{_ACCESS_TEXT.get(wanted & ~os.X_OK, '')}", error) from error
                 with as_ourselves():
-                    held = stack.enter_context(hold(path, self.root))
+                    held = stack.enter_context(open_path(path, self.root))
             yield held
 
     def require(self, fd: int, path: str, wanted: int, *, may_run: bool = False) -> None:
-        """As :meth:`hold`, for a file that is held already."""
+        """As :meth:`open_path`, for a file that is held already."""
         try:
             self._require(fd, wanted, may_run)
         except OSError as error:
-            if not self.is_ours(path, wanted):
-                raise self._denied(f"open it{_HOW.get(wanted, '')}", error) from error
+            if not self.is_supplied_by_root(path, wanted):
+                raise self._denied(f"open it{_ACCESS_TEXT.get(wanted, '')}", error) from error
 
     def _require(self, fd: int, wanted: int, may_run: bool) -> None:
         try:
-            credentials.require(fd, wanted if self.who else os.F_OK)
+            credentials.check_access(fd, wanted if self.who else os.F_OK)
         except PermissionError as error:
             assert self.who is not None
             now = os.fstat(fd)
@@ -102,14 +102,14 @@ class OwnerAccess:
                 return  # such as a file created with mode 0400: its owner could change that
             if not (may_run and wanted == os.R_OK and stat.S_ISREG(now.st_mode)):
                 raise
-            credentials.require(fd, os.X_OK)
+            credentials.check_access(fd, os.X_OK)
 
     def _denied(self, what: str, error: OSError) -> DeniedError:
         assert self.who is not None
         fix = "give that user access" + ("" if self.sandbox else ", or have root use `restore --trust`")
         return DeniedError(f"uid {self.who.uid} may not {what} ({error.strerror}); {fix}")
 
-    def is_ours(self, path: str, wanted: int = os.W_OK) -> bool:
+    def is_supplied_by_root(self, path: str, wanted: int = os.W_OK) -> bool:
         """Whether root supplies the file, so that the job keeps it whatever the owner may do."""
         if self.who is None or self.sandbox:
             return False
@@ -117,30 +117,30 @@ class OwnerAccess:
             return True
         with suppress(OSError), ExitStack() as stack:
             with as_ourselves():
-                held = stack.enter_context(hold(path, self.root))
+                held = stack.enter_context(open_path(path, self.root))
             now, in_roots = held.stat, bool(held.above) and not os.fstat(held.above[-1]).st_uid
             if path in self.given:
                 return not now.st_uid or (in_roots and now.st_uid == self.who.uid)
             if stat.S_ISDIR(now.st_mode):  # `run --user` in root's home: such a working folder gives nothing
                 return wanted == os.X_OK and not now.st_uid and not self._may_enter(held.fd)
-            ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).our_launcher or OLD_COPY.match(path)
+            ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).is_own_binary or OLD_COPY.match(path)
             return bool(ours) and in_roots and not (wanted & os.W_OK or isinstance(self.root, ContainerRoot))
         return False
 
     def _may_enter(self, folder: int) -> bool:
         with suppress(PermissionError):
-            credentials.require(folder, os.X_OK)
+            credentials.check_access(folder, os.X_OK)
             return True
         return False
 
-    def makes(self, decision: Decision) -> bool:
+    def owner_applies(self, decision: FileDecision) -> bool:
         """Whether the owner carries out a decision. What is in the state directory is left to root."""
         record = decision.record
         above_log = any(Path(record.path) in log.parents for log in self._log)
-        launcher = decision.act is Act.REDIRECT and record.our_launcher
-        return self.who is None or not (above_log or launcher or self.is_ours(record.path))
+        launcher = decision.act is FileAction.REDIRECT and record.is_own_binary
+        return self.who is None or not (above_log or launcher or self.is_supplied_by_root(record.path))
 
-    def why_not(self, path: str, wanted: int) -> str:
+    def why_cannot_open(self, path: str, wanted: int) -> str:
         """Within :meth:`call`: why the owner may not open a file so. Empty also if it is missing."""
         try:
             with suppress(OSError), self.hold(path, wanted, may_run=True):
@@ -149,12 +149,12 @@ class OwnerAccess:
             return str(denied)
         return ""
 
-    def why_not_made(self, path: str | Path) -> str:
+    def why_cannot_create(self, path: str | Path) -> str:
         """Within :meth:`call`: why the owner may not make this name, with the folders that it lacks."""
         for folder in Path(path).parents if self.who else ():
             try:
-                with hold(folder, self.root) as held:
-                    credentials.require(held.fd, os.W_OK | os.X_OK)
+                with open_path(folder, self.root) as held:
+                    credentials.check_access(held.fd, os.W_OK | os.X_OK)
             except FileNotFoundError:
                 continue
             except OSError as error:
@@ -162,41 +162,59 @@ class OwnerAccess:
             break
         return ""
 
-    def amend(
-        self, decisions: Sequence[Decision], redirect_to: Path | None = None, *, only_changes: bool = False
-    ) -> list[Decision]:
+    def refuse_denied(
+        self,
+        decisions: Sequence[FileDecision],
+        redirect_to: Path | None = None,
+        *,
+        only_changes: bool = False,
+    ) -> list[FileDecision]:
         """Turn what the owner could not do into refusals. Nothing is changed.
 
         :param only_changes: skip the files that stay as they are.
         """
 
-        def amended(decision: Decision) -> Decision:
-            path, refused = decision.record.path, decision.act is Act.REFUSE
-            if only_changes and decision.act in (Act.USE, Act.APPEND):
+        def amended(decision: FileDecision) -> FileDecision:
+            path, refused = decision.record.path, decision.act is FileAction.REFUSE
+            if only_changes and decision.act in (FileAction.USE, FileAction.APPEND):
                 return decision
-            if not (why := self._why_not_done(decision, redirect_to)):
+            if not (why := self._why_cannot_apply(decision, redirect_to)):
                 return decision
-            if refused and not self.why_not(path, os.F_OK):  # else its size and owner are not theirs to know
+            if refused and not self.why_cannot_open(
+                path, os.F_OK
+            ):  # else its size and owner are not theirs to know
                 why = f"{decision.why.partition(';')[0]}, and {why}"
-            return replace(decision, act=Act.REFUSE, why=why)
+            return replace(decision, act=FileAction.REFUSE, why=why)
 
         return self.call(lambda: [*map(amended, decisions)]) if self.who else list(decisions)
 
-    def _why_not_done(self, decision: Decision, redirect_to: Path | None) -> str:
+    def _why_cannot_apply(self, decision: FileDecision, redirect_to: Path | None) -> str:
         record, act = decision.record, decision.act
-        if not (decision.creates or act is Act.REWIND):
-            is_file = record.id and act is not Act.OLD_COPY  # places have no id
-            return self.why_not(record.path, uses.of_record(record)) if is_file else ""
-        if not self.makes(decision):
+        if not (decision.creates or act is FileAction.REWIND):
+            is_file = record.id and act is not FileAction.OLD_COPY  # places have no id
+            return self.why_cannot_open(record.path, uses.of_record(record)) if is_file else ""
+        if not self.owner_applies(decision):
             return ""
-        if act is Act.REWIND:  # the tail is saved beside it
-            return self.why_not(record.path, os.R_OK | os.W_OK) or self.why_not_made(record.path)
-        source = decision.source or (record.path if act is Act.REDIRECT and not record.carried else "")
-        target = redirected(record, redirect_to) if act is Act.REDIRECT and redirect_to else record.path
-        return self.why_not_made(target) or (source and self.why_not(source, os.R_OK))
+        if act is FileAction.REWIND:  # the tail is saved beside it
+            return self.why_cannot_open(record.path, os.R_OK | os.W_OK) or self.why_cannot_create(record.path)
+        source = decision.source or (record.path if act is FileAction.REDIRECT and not record.carried else "")
+        target = (
+            redirected_path(record, redirect_to)
+            if act is FileAction.REDIRECT and redirect_to
+            else record.path
+        )
+        return self.why_cannot_create(target) or (source and self.why_cannot_open(source, os.R_OK))
 
-    def refusals(self, opens: Mapping[str, int]) -> list[Decision]:
+    def refusals(self, opens: Mapping[str, int]) -> list[FileDecision]:
         """About those of these paths that the owner may not open so."""
-        whys = self.call(lambda: [*map(self.why_not, opens, opens.values())]) if self.who and opens else ()
+        whys = (
+            self.call(lambda: [*map(self.why_cannot_open, opens, opens.values())])
+            if self.who and opens
+            else ()
+        )
         named = zip(opens, whys, strict=False)
-        return [Decision(FileRecord(0, path, 0, 0, 0, 0), Act.REFUSE, why) for path, why in named if why]
+        return [
+            FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why)
+            for path, why in named
+            if why
+        ]

@@ -21,16 +21,16 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.records import FileRecord, absolute
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.files.take.required_paths import Need, Place
-from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as, require
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as, check_access
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path, resolve
 from cw_snapshot.snapshot.unix import diag
 from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
 
-_ORDERS = "as-user"
+_INSTRUCTIONS = "as-user"
 _CHOWN = 1 << 0
 """linux/capability.h."""
 _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
@@ -47,23 +47,25 @@ class CriuStayedRootError(CwError):
 
 
 def _require_folder(path: str | Path, root: Root) -> None:
-    with hold(path, root) as folder:
-        require(folder.fd, os.W_OK | os.X_OK)
+    with open_path(path, root) as folder:
+        check_access(folder.fd, os.W_OK | os.X_OK)
 
 
-def refusals(places: Iterable[Place], access: OwnerAccess) -> list[Decision]:
+def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDecision]:
     """About the sockets that the owner may not bind. Nothing is changed."""
-    sockets = [place.path for place in places if place.need is Need.SOCKET]
-    whys = access.call(lambda: [*map(access.why_not_made, sockets)]) if sockets else []
+    sockets = [place.path for place in places if place.need is PathKind.SOCKET]
+    whys = access.call(lambda: [*map(access.why_cannot_create, sockets)]) if sockets else []
     named = zip(sockets, whys, strict=True)
-    return [Decision(FileRecord(0, path, 0, 0, 0, 0), Act.REFUSE, why) for path, why in named if why]
+    return [
+        FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why) for path, why in named if why
+    ]
 
 
 def folders(folder: Path, uid: int) -> list[str]:
     """The folders in which criu makes a socket or deleted file that belongs to this user."""
-    numbers, found = ghosts.numbers(folder), []
+    numbers, found = ghosts.ghost_ids(folder), []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if entry.id in numbers and ghosts.head(folder, numbers[entry.id]).uid == uid:
+        if entry.id in numbers and ghosts.read_header(folder, numbers[entry.id]).uid == uid:
             found.append(Path(absolute(entry.reg.name)))
         elif entry.usk.HasField("file_perms") and not entry.usk.uflags & EXTERNAL:
             found.append(Path("/", os.fsdecode(entry.usk.name_dir), diag.path_of(entry.usk.name)))
@@ -83,51 +85,53 @@ class RecreatedFiles:
         """criu keeps root's rights below the spare folder, so no snapshot may be able to name it."""
         self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
 
-    def fit(self) -> None:
+    def adapt_images(self) -> None:
         """Change what the owner could not make as the images have it."""
         if (who := self._who) is None:
             return
         entries = images.load(self._folder / "files.img", "fdinfo", "file_entry")
         for entry in entries:
             if entry.usk.HasField("file_perms"):
-                _give(entry.usk.file_perms, who)
-        numbers = ghosts.numbers(self._folder)
+                _assign_owner(entry.usk.file_perms, who)
+        numbers = ghosts.ghost_ids(self._folder)
         by_ghost: dict[int, list[Any]] = {}
         for entry in entries:
             if entry.id in numbers and entry.HasField("reg"):
                 by_ghost.setdefault(numbers[entry.id], []).append(entry.reg)
         for number, regs in by_ghost.items():
-            self._fit_ghost(number, regs, who)
+            self._adapt_ghost(number, regs, who)
         images.store(self._folder / "files.img", entries)
 
-    def _fit_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
+    def _adapt_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
         """All its names move together: criu links them to one file."""
-        ghost = ghosts.head(self._folder, number)
+        ghost = ghosts.read_header(self._folder, number)
         as_it_was = ghost.SerializeToString()
-        _give(ghost, who)
+        _assign_owner(ghost, who)
         theirs = ghost.SerializeToString() == as_it_was
-        places = [self._place(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
+        places = [self._creatable_path(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
         if self._spare and not (theirs and all(places)):
             self._spare.mkdir(0o700, exist_ok=True)
             for reg in regs:
                 (above := self._spare / str(reg.id)).mkdir(0o700)
-                reg.name = str(above / _text(Path(absolute(reg.name)).name))
+                reg.name = str(above / _as_utf8(Path(absolute(reg.name)).name))
             return
         if not all(places):  # criu sees no folder of ours in a container
-            usable = (path for path in _TEMPORARY if self._place(f"{path}/{self._token}", who, False))
+            usable = (
+                path for path in _TEMPORARY if self._creatable_path(f"{path}/{self._token}", who, False)
+            )
             if folder := next(usable, ""):
                 places = [f"{folder}/{self._token}.{reg.id}" for reg in regs]
                 ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)
         changed = ghost.SerializeToString() != as_it_was
         for reg, place in zip(regs, places, strict=True):
-            if place and place == _text(place):
+            if place and place == _as_utf8(place):
                 reg.name = place
             if changed:
                 reg.ClearField("mode")
         if changed:
-            ghosts.replace_head(self._folder, number, ghost)
+            ghosts.replace_header(self._folder, number, ghost)
 
-    def _place(self, name: str, who: Credentials, is_folder: bool) -> str:
+    def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:
         """The name without root's links, which a user's restore would not follow; empty if the owner can't
         make it."""
         above = ghosts.nearest_folder(Path(name), self._root)
@@ -139,9 +143,9 @@ class RecreatedFiles:
         except OSError:
             return ""
 
-    def instruct(self) -> None:
+    def write_instructions(self) -> None:
         """Tell criu, after the last change to the images."""
-        (orders := self._folder / _ORDERS).unlink(missing_ok=True)
+        (orders := self._folder / _INSTRUCTIONS).unlink(missing_ok=True)
         if (who := self._who) is None:
             return
         deleted = images.remapped(self._folder)
@@ -155,7 +159,7 @@ class RecreatedFiles:
 
     def confirm(self) -> None:
         """When criu has made the tasks, before any runs."""
-        if (self._folder / _ORDERS).exists():
+        if (self._folder / _INSTRUCTIONS).exists():
             raise CriuStayedRootError
 
     def remove(self) -> None:
@@ -165,7 +169,7 @@ class RecreatedFiles:
                 shutil.rmtree(self._spare)
 
 
-def _give(perms: Any, who: Credentials) -> None:
+def _assign_owner(perms: Any, who: Credentials) -> None:
     """Replace an owner or group that `who` can't give to a file. The new group gets what everybody has."""
     if who.capabilities & _CHOWN:
         return
@@ -176,6 +180,6 @@ def _give(perms: Any, who: Credentials) -> None:
         perms.mode = perms.mode & ~(stat.S_ISGID | stat.S_IRWXG) | (perms.mode & stat.S_IRWXO) << 3
 
 
-def _text(name: str) -> str:
+def _as_utf8(name: str) -> str:
     """criu's images can be given only names in UTF-8."""
     return os.fsencode(name).decode(errors="replace")

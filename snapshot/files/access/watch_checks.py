@@ -16,7 +16,7 @@ _WATCH = re.compile(r"^inotify wd:([0-9a-f]+) (ino:\S+ sdev:\S+)", re.MULTILINE)
 _IN_DELETE_SELF = 0x400
 
 
-def strays(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]) -> Iterator[str]:
+def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]) -> Iterator[str]:
     """Within :meth:`OwnerAccess.call`: a line for each watch that is on another file, or a forbidden one.
 
     We watch each file ourselves, because on btrfs and overlayfs stat(2) shows other numbers than fdinfo.

@@ -7,18 +7,18 @@ import stat
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, stat_path
 from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
-from cw_snapshot.snapshot.runtimes.injected_files import is_hooks_folder
+from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
 _SHM = "/dev/shm"
-_RUNTIME_S_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
+_RUNTIME_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
 """Where podman and CRI-O, Docker, and containerd mount a container's /dev/shm on the host."""
 _EMPTY_DIR = "/kubernetes.io~empty-dir/"
-_CARRIED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
+_STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 """Elsewhere an emptyDir tends to hold a data set, or credentials that the new pod gets afresh."""
 
 
@@ -34,7 +34,7 @@ def innermost(path: str, folders: Collection[str]) -> str:
     return path or "/"
 
 
-class Areas:
+class WritableAreas:
     """A container's mounts, sorted by what a snapshot does with them. Pure.
 
     :param host: the mounts outside of containers.
@@ -52,11 +52,11 @@ class Areas:
         self.own_dev = False
         """Whether /dev is a tmpfs of this container's."""
         for point, mount in sorted(visible.items()):
-            if mount.read_only or point.startswith(KERNEL_S_OWN) or is_hooks_folder(point):
+            if mount.read_only or point.startswith(KERNEL_FS_PREFIXES) or is_hook_folder(point):
                 continue
             outside = [other.point for other in host if other.device == mount.device]
             if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
-                (self.carried if point in _CARRIED_EMPTY_DIRS else self.left_out).append(point)
+                (self.carried if point in _STORED_EMPTY_DIRS else self.left_out).append(point)
             elif point == "/dev":
                 self.own_dev = _is_private(mount, outside)
             elif _is_private(mount, outside) or (point == "/" and overlay):
@@ -68,7 +68,7 @@ class Areas:
             self.points.add(_SHM)
             self.in_memory.add(_SHM)
 
-    def cover(self, path: str) -> bool:
+    def is_stored(self, path: str) -> bool:
         """Whether a path lies in a carried area."""
         return innermost(path, self.points) in self.carried
 
@@ -76,22 +76,22 @@ class Areas:
 def _is_private(mount: Mount, outside: Collection[str]) -> bool:
     if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in outside:
         return False
-    return not outside or (mount.point == _SHM and any(map(_RUNTIME_S_SHM.search, outside)))
+    return not outside or (mount.point == _SHM and any(map(_RUNTIME_SHM.search, outside)))
 
 
-def of_container(root: ContainerRoot) -> Areas:
+def of_container(root: ContainerRoot) -> WritableAreas:
     """The areas of a running container."""
     host = parse_mounts((PROC / "self/mountinfo").read_bytes())
     with suppress(OSError):  # we may be in a pod ourselves
         host += parse_mounts((PROC / "1/mountinfo").read_bytes())
     mounts = parse_mounts(root.mountinfo)
-    areas = Areas(mounts, host, overlay=root.upper is not None)
+    areas = WritableAreas(mounts, host, overlay=root.upper is not None)
     devices = {mount.point: mount.device for mount in mounts}
 
     def is_there(point: str) -> bool:
         """A later mount may hide it."""
         with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
-            seen = look(point, root)
+            seen = stat_path(point, root)
             same = devices[innermost(point, devices)] == seen.st_dev
             return stat.S_ISDIR(seen.st_mode) and (same or point not in areas.in_memory)
         return False

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 
 KEY = "changes"
@@ -32,7 +32,7 @@ class ChangesUnreadableError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class Type(StrEnum):
+class ChangeType(StrEnum):
     FILE = "file"
     FOLDER = "folder"
     OPAQUE = "opaque"
@@ -43,15 +43,15 @@ class Type(StrEnum):
     DELETED = "deleted"
 
 
-FOLDERS = (Type.FOLDER, Type.OPAQUE)
+FOLDERS = (ChangeType.FOLDER, ChangeType.OPAQUE)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ChangeEntry:
     """One name that a container has made, changed or deleted."""
 
     path: str
-    type: Type
+    type: ChangeType
     mode: int = 0
     """Permissions."""
     uid: int = 0
@@ -65,7 +65,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class ChangesSummary:
     """What a plan needs to know."""
 
     areas: list[str]
@@ -80,7 +80,7 @@ class Summary:
     version: int = _VERSION
 
     @classmethod
-    def of(cls, metadata: Mapping[str, Any]) -> Summary:
+    def of(cls, metadata: Mapping[str, Any]) -> ChangesSummary:
         """Raises :class:`ChangesUnreadableError`."""
         match metadata[KEY]:
             case {"version": version} if version != _VERSION:
@@ -100,15 +100,15 @@ def streams_of(metadata: Mapping[str, Any]) -> set[str]:
     """The streams that a tree's summary counts on. Raises :class:`ChangesUnreadableError`."""
     if KEY not in metadata:
         return set()
-    summary = Summary.of(metadata)
+    summary = ChangesSummary.of(metadata)
     return {name for name, amount in ((LIST, summary.entries), (DATA, summary.bytes)) if amount}
 
 
-def encode(found: Iterable[tuple[Entry, CarriedBytes | None]]) -> dict[str, CarriedBytes]:
+def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
     """The streams for these entries and their bytes; empty ones are left out. Every extent begins a page, so
     that unchanged files deduplicate wherever they land."""
     lines, parts, end = [], [], 0
-    names = [field.name for field in fields(Entry)]
+    names = [field.name for field in fields(ChangeEntry)]
     for entry, content in found:
         extents = []
         for offset, data in content.parts if content else ():
@@ -119,23 +119,23 @@ def encode(found: Iterable[tuple[Entry, CarriedBytes | None]]) -> dict[str, Carr
         values = {name: getattr(entry, name) for name in names} | {"extents": extents}
         lines.append(json.dumps({k: v for k, v in values.items() if v}, separators=(",", ":")) + "\n")
     text = "".join(lines).encode()
-    streams = {LIST: CarriedBytes([(0, text)], len(text)), DATA: CarriedBytes(parts, end)}
+    streams = {LIST: FileContents([(0, text)], len(text)), DATA: FileContents(parts, end)}
     return {name: stream for name, stream in streams.items() if stream.size}
 
 
-def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Entry]:
+def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, ChangeEntry]:
     """The entries of a list by path, folders before their contents.
 
     :raises ChangesUnreadableError: it is not what :func:`encode` writes.
     """
-    entries: dict[str, Entry] = {}
+    entries: dict[str, ChangeEntry] = {}
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            entry = Entry(**json.loads(line))
+            entry = ChangeEntry(**json.loads(line))
             entry = replace(
-                entry, type=Type(entry.type), extents=tuple((a, b, c) for a, b, c in entry.extents)
+                entry, type=ChangeType(entry.type), extents=tuple((a, b, c) for a, b, c in entry.extents)
             )
-            sound = _is_sound(entry, data_bytes) and _fits(entry, entries, areas)
+            sound = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
         except (ValueError, TypeError, RecursionError):
             sound = False
         if not sound:
@@ -155,33 +155,35 @@ def _is_path(found: Any) -> bool:
     return _is_text(found) and found[:1] == "/" and found[:2] != "//" and os.path.normpath(found) == found
 
 
-def _upto(most: int, *numbers: object) -> bool:
+def _in_range(most: int, *numbers: object) -> bool:
     return all(type(number) is int and 0 <= number <= most for number in numbers)
 
 
-def _is_sound(entry: Entry, data_bytes: int) -> bool:
+def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
     return (
         _is_path(entry.path)
         and _is_text(entry.target)
-        and bool(entry.target) == (entry.type in (Type.SYMLINK, Type.HARDLINK))
-        and _upto(0o7777 if entry.type in FOLDERS else 0o1777, entry.mode)
-        and _upto((1 << 32) - 2, entry.uid, entry.gid)
-        and _upto(_LARGEST, entry.size)
-        and _upto((1 << 64) - 1, entry.mtime_ns // 10**9 + (1 << 63))
+        and bool(entry.target) == (entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK))
+        and _in_range(0o7777 if entry.type in FOLDERS else 0o1777, entry.mode)
+        and _in_range((1 << 32) - 2, entry.uid, entry.gid)
+        and _in_range(_LARGEST, entry.size)
+        and _in_range((1 << 64) - 1, entry.mtime_ns // 10**9 + (1 << 63))
         and all(
-            _upto(entry.size, offset, length, offset + length) and _upto(data_bytes, at, at + length)
+            _in_range(entry.size, offset, length, offset + length) and _in_range(data_bytes, at, at + length)
             for offset, at, length in entry.extents
         )
     )
 
 
-def _fits(entry: Entry, earlier: Mapping[str, Entry], areas: Collection[str]) -> bool:
-    def is_a(path: str, *types: Type) -> bool:
+def _fits_earlier_entries(
+    entry: ChangeEntry, earlier: Mapping[str, ChangeEntry], areas: Collection[str]
+) -> bool:
+    def is_a(path: str, *types: ChangeType) -> bool:
         return path in earlier and earlier[path].type in types
 
     parent = entry.path.rpartition("/")[0] or "/"
     return (
         not (entry.path in earlier or entry.path in areas)
         and (parent in areas or is_a(parent, *FOLDERS))
-        and (entry.type is not Type.HARDLINK or is_a(entry.target, Type.FILE))
+        and (entry.type is not ChangeType.HARDLINK or is_a(entry.target, ChangeType.FILE))
     )

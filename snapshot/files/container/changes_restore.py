@@ -22,26 +22,26 @@ from cw_snapshot.snapshot.files.container.changes_format import (
     DATA,
     FOLDERS,
     LIST,
+    ChangeEntry,
+    ChangesSummary,
     ChangesUnreadableError,
-    Entry,
-    Summary,
-    Type,
+    ChangeType,
     decode,
 )
-from cw_snapshot.snapshot.files.container.changes_walk import Seen, origin, walk
-from cw_snapshot.snapshot.files.container.changes_write import Writer
-from cw_snapshot.snapshot.files.container.hook_changes import of_hooks
+from cw_snapshot.snapshot.files.container.changes_walk import WalkedEntry, root_identity, walk
+from cw_snapshot.snapshot.files.container.changes_write import ChangeWriter
+from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.file_changes import PourFile, backup_name
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, backup_name
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
-from cw_snapshot.snapshot.runtimes.injected_files import is_hooks_folder
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
 _BEGUN, _RAN = "trusted.cw-snapshot.begun", "trusted.cw-snapshot.ran"
-_NAMED = 10
-_MOST_PRESENT = 500_000
+_MAX_LISTED = 10
+_MAX_EXISTING = 500_000
 
 
 class ContainerUnfitError(CwError):
@@ -58,7 +58,7 @@ class RestoredChanges:
     """Call the methods in the order they are defined. They raise :class:`ContainerUnfitError`."""
 
     def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, policy: FilePolicy) -> None:
-        self._summary = Summary.of(metadata)
+        self._summary = ChangesSummary.of(metadata)
         self._root = root
         self._policy = policy
         self._areas = areas = of_container(root)
@@ -66,16 +66,16 @@ class RestoredChanges:
         own = ["/"] if "/" in areas.carried else ["/dev"] if areas.own_dev else areas.carried
         self._marked = next(iter(own), None)
         self._opened = ExitStack()
-        self._writer: Writer | None = None
+        self._writer: ChangeWriter | None = None
         self._begun = 0
         """When this restore marked the container, in nanoseconds; 0 if it did not."""
-        self.held = frozenset(path for path in self._summary.held if not is_hooks_folder(path))
+        self.held = frozenset(path for path in self._summary.held if not is_hook_folder(path))
         """The job's open files that :meth:`write` makes."""
 
     def plan(self) -> list[Finding]:
         """Warnings. Nothing is changed."""
         why = "it was writable and the container's own, and here it is read-only, shared or not mounted"
-        areas = (area for area in self._summary.areas if not is_hooks_folder(area))  # older versions took it
+        areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions took it
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
         if self._read_mark(_BEGUN):
             what = "a failed restore has left files in this container: this one must replace them all"
@@ -87,7 +87,7 @@ class RestoredChanges:
             Finding("container-used", Severity.WARNING, what, f"pid {self._root.pid}", "use a new container")
         ]
 
-    def write(self, pour: PourFile, tag: str, notes: list[str]) -> None:
+    def write(self, pour: WriteStoredFile, tag: str, notes: list[str]) -> None:
         """Write the changes.
 
         :param tag: goes into the names of backups.
@@ -98,9 +98,9 @@ class RestoredChanges:
             entries = decode(text.read(), summary.areas, os.fstat(data.fileno()).st_size)
             if len(entries) != summary.entries or not self.held <= entries.keys():
                 raise ChangesUnreadableError(why="it does not match its summary")
-            for path in of_hooks(entries, self.held):
+            for path in written_by_hooks(entries, self.held):
                 del entries[path]
-            entries, present = self._outside_mounts(entries), self._present()
+            entries, present = self._outside_mounts(entries), self._existing_changes()
             self._refuse_leftovers(entries, present)
             later = self._changed_later(entries, present)
             try:
@@ -129,7 +129,11 @@ class RestoredChanges:
 
         with suppress(OSError, CwError):  # the mark stays
             as_its_user(self._root, remove)
-            changed = {path for path, seen in self._present().items() if seen.stat.st_ctime_ns >= self._begun}
+            changed = {
+                path
+                for path, seen in self._existing_changes().items()
+                if seen.stat.st_ctime_ns >= self._begun
+            }
             if self._begun and changed <= writer.found:
                 self._mark(_BEGUN, 0)
 
@@ -145,12 +149,14 @@ class RestoredChanges:
                 self._mark(_RAN, 1)
                 self._mark(_BEGUN, 0)
 
-    def _begin(self) -> Writer:
-        tops = {area: self._opened.enter_context(hold(area, self._root)).fd for area in self._areas.carried}
+    def _begin(self) -> ChangeWriter:
+        tops = {
+            area: self._opened.enter_context(open_path(area, self._root)).fd for area in self._areas.carried
+        }
         if not self._read_mark(_BEGUN):
             self._begun = self._next_tick()
             self._mark(_BEGUN, self._begun)
-        self._writer = Writer(self._areas, tops)
+        self._writer = ChangeWriter(self._areas, tops)
         return self._writer
 
     def _next_tick(self) -> int:
@@ -162,50 +168,58 @@ class RestoredChanges:
             now = self._mark(_BEGUN, 0)
         return now
 
-    def _outside_mounts(self, entries: Mapping[str, Entry]) -> dict[str, Entry]:
+    def _outside_mounts(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
         """Drop the folders and deletions that a new mount hides; refuse if it hides more."""
         points = self._areas.points
-        hidden = {path for path in entries if path in points or not self._areas.cover(path)}
+        hidden = {path for path in entries if path in points or not self._areas.is_stored(path)}
         lost = {
-            innermost(path, points) for path in hidden if entries[path].type not in (*FOLDERS, Type.DELETED)
+            innermost(path, points)
+            for path in hidden
+            if entries[path].type not in (*FOLDERS, ChangeType.DELETED)
         }
         _refuse([f"{point}: the snapshot has files there, and here it is a mount" for point in lost])
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
-    def _present(self) -> dict[str, Seen]:
+    def _existing_changes(self) -> dict[str, WalkedEntry]:
         """What this container has written so far."""
-        found: dict[str, Seen] = {}
+        found: dict[str, WalkedEntry] = {}
         for area in self._areas.carried:
             for seen in walk(self._root, self._areas, area):
                 if not stat.S_ISSOCK(seen.stat.st_mode):  # criu replaces them
                     found[seen.path] = seen
-                if len(found) > _MOST_PRESENT:
-                    _refuse([f"{area}: the container has written more than {_MOST_PRESENT} names itself"])
+                if len(found) > _MAX_EXISTING:
+                    _refuse([f"{area}: the container has written more than {_MAX_EXISTING} names itself"])
         return found
 
-    def _refuse_leftovers(self, entries: Mapping[str, Entry], present: Mapping[str, Seen]) -> None:
-        def is_replaced(seen: Seen) -> bool:
+    def _refuse_leftovers(
+        self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
+    ) -> None:
+        def is_replaced(seen: WalkedEntry) -> bool:
             if (entry := entries.get(seen.path)) is None:
                 return False
             # A plain folder counts on the image's files in it.
-            return entry.type is not Type.FOLDER or (stat.S_ISDIR(seen.stat.st_mode) and not seen.opaque)
+            return entry.type is not ChangeType.FOLDER or (
+                stat.S_ISDIR(seen.stat.st_mode) and not seen.opaque
+            )
 
         if begun := self._read_mark(_BEGUN):
             left = [s.path for s in present.values() if s.stat.st_ctime_ns >= begun and not is_replaced(s)]
             _refuse([f"{path}: a restore that failed has changed it" for path in left])
 
     def _is_used(self) -> bool:
-        here = origin(self._root)
+        here = root_identity(self._root)
         return bool(self._read_mark(_RAN) or (here and here == self._summary.origin))
 
-    def _changed_later(self, entries: Mapping[str, Entry], present: Mapping[str, Seen]) -> list[str]:
+    def _changed_later(
+        self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
+    ) -> list[str]:
         """A job's work in this container's overlay that the entries would destroy."""
 
-        def is_lost(seen: Seen, entry: Entry) -> bool:
+        def is_lost(seen: WalkedEntry, entry: ChangeEntry) -> bool:
             now = seen.stat
             if stat.S_ISDIR(now.st_mode):
                 return entry.type not in FOLDERS
-            file = entries[entry.target] if entry.type is Type.HARDLINK else entry
+            file = entries[entry.target] if entry.type is ChangeType.HARDLINK else entry
             return stat.S_ISREG(now.st_mode) and (now.st_size, now.st_mtime_ns) != (file.size, file.mtime_ns)
 
         if self._root.upper is None or not self._is_used():
@@ -220,7 +234,7 @@ class RestoredChanges:
     def _read_mark(self, name: str) -> int:
         if self._marked is None:
             return 0
-        with hold(self._marked, self._root) as folder:
+        with open_path(self._marked, self._root) as folder:
             try:
                 return int(os.getxattr(folder.path, name))
             except OSError as error:
@@ -232,19 +246,19 @@ class RestoredChanges:
         """Returns the time by the file system's clock, in nanoseconds."""
         if self._marked is None:
             return 0
-        with hold(self._marked, self._root) as folder:
+        with open_path(self._marked, self._root) as folder:
             os.setxattr(folder.path, name, b"%d" % value)
             return os.fstat(folder.fd).st_ctime_ns
 
 
 def _refuse(lines: list[str]) -> None:
     if lines:
-        more = [f"and {len(lines) - _NAMED} more"] if lines[_NAMED:] else []
-        raise ContainerUnfitError(evidence=sorted(lines)[:_NAMED] + more)
+        more = [f"and {len(lines) - _MAX_LISTED} more"] if lines[_MAX_LISTED:] else []
+        raise ContainerUnfitError(evidence=sorted(lines)[:_MAX_LISTED] + more)
 
 
 @contextmanager
-def _fetched(pour: PourFile, stream: str, amount: int) -> Iterator[BinaryIO]:
+def _fetched(pour: WriteStoredFile, stream: str, amount: int) -> Iterator[BinaryIO]:
     """A stream in a file of our memory; an empty one if `amount` is 0."""
     with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
         if amount:

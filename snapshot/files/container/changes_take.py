@@ -1,7 +1,8 @@
 """Copying what a container has written, as of the instant of its snapshot.
 
 Files are read while the job runs. In the pause, while criu dumps, a thread lists the areas again and reads
-only the files whose ctime has changed, and those whose ctime proves nothing: see :meth:`_Pass._is_quiet`.
+only the files whose ctime has changed, and those whose ctime proves nothing: see
+:meth:`_ChangeScan._ctime_is_reliable`.
 """
 
 from __future__ import annotations
@@ -21,34 +22,40 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container import changes_format
-from cw_snapshot.snapshot.files.container.areas import Areas, innermost, of_container
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
 from cw_snapshot.snapshot.files.container.changes_format import (
     DATA,
     FOLDERS,
     KEY,
     SET_ID,
-    Entry,
-    Summary,
-    Type,
+    ChangeEntry,
+    ChangesSummary,
+    ChangeType,
 )
-from cw_snapshot.snapshot.files.container.changes_walk import VANISHED, Seen, beneath, origin, walk
-from cw_snapshot.snapshot.files.container.hook_changes import of_hooks
-from cw_snapshot.snapshot.files.contents import CarriedBytes
-from cw_snapshot.snapshot.files.records import FileRecord, with_facts
+from cw_snapshot.snapshot.files.container.changes_walk import (
+    VANISHED,
+    WalkedEntry,
+    opened_beneath,
+    root_identity,
+    walk,
+)
+from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.records import FileRecord, with_stat
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.mtimes import is_past
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user, open_beneath
-from cw_snapshot.snapshot.kernel.access.trusted_paths import look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 
-MOST_ENTRIES = 100_000
-MOST_BYTES = 4 << 30
-_MEMORY_PARTS = 4
+MAX_ENTRIES = 100_000
+MAX_BYTES = 4 << 30
+_MEMORY_DIVISOR = 4
 """The copy may use our available memory divided by this."""
 _SLOW_BYTES = 64 << 20
 """Reading this much takes about as long as criu needs for a small job."""
-_NAMED = 20
+_MAX_LISTED = 20
 _LOST_ATTRIBUTES = ("user.", "system.posix_acl", "security.capability")
 _FIX = "keep these files on a volume or in the image, or delete them"
 
@@ -63,17 +70,17 @@ class ChangesNotCarriedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-class _Reads(Enum):
+class _ReadScope(Enum):
     NOTHING = auto()
     QUIET = auto()
     ALL = auto()
 
 
 @dataclass(slots=True)
-class _Copy:
-    entry: Entry
+class _EntryCopy:
+    entry: ChangeEntry
     stat: os.stat_result
-    content: CarriedBytes | None = None
+    content: FileContents | None = None
     cost: int = 0
     """Bytes."""
     loss: str = ""
@@ -81,32 +88,32 @@ class _Copy:
 
 
 @dataclass(slots=True)
-class _Folder:
+class _PrefetchedFolder:
     """A folder that was read ahead completely, laid out for a fast check."""
 
-    itself: _Copy
-    copies: dict[str, _Copy] = field(default_factory=dict)
+    itself: _EntryCopy
+    copies: dict[str, _EntryCopy] = field(default_factory=dict)
     ctimes: dict[bytes, int] = field(default_factory=dict)
     below: list[tuple[str, bool]] = field(default_factory=list)
     cost: int = 0
 
 
 @dataclass(slots=True)
-class _Pass:
+class _ChangeScan:
     """One walk through all areas."""
 
-    reads: _Reads
+    reads: _ReadScope
     most_bytes: int
     begun_ns: int
     """A time before the job's mappings were listed."""
     cancelled: threading.Event
     mapped: Collection[int] = ()
     """Inodes."""
-    earlier: Mapping[str, _Copy] = field(default_factory=dict)
-    copies: dict[str, _Copy] = field(default_factory=dict)
-    folders: Mapping[str, _Folder] = field(default_factory=dict)
+    earlier: Mapping[str, _EntryCopy] = field(default_factory=dict)
+    copies: dict[str, _EntryCopy] = field(default_factory=dict)
+    folders: Mapping[str, _PrefetchedFolder] = field(default_factory=dict)
     """Of the earlier pass."""
-    linked: dict[tuple[int, int], _Copy] = field(default_factory=dict)
+    linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
     devices: list[str] = field(default_factory=list)
     restless: dict[str, int] = field(default_factory=dict)
     """The sizes of the files that must be read in the pause."""
@@ -114,27 +121,29 @@ class _Pass:
     names: int = 0
     at: str = "/"
 
-    def run(self, root: ContainerRoot, areas: Areas) -> None:
+    def run(self, root: ContainerRoot, areas: WritableAreas) -> None:
         try:
             for area in areas.carried:
                 self.linked.clear()
                 in_memory = area in areas.in_memory
-                for seen in walk(root, areas, area, self._known):
+                for seen in walk(root, areas, area, self._reuse_folder):
                     self.at = seen.path
                     self.names += 1
-                    if self.names > MOST_ENTRIES:
-                        most = _heaviest(dict.fromkeys([*self.copies, self.at], 1))
-                        raise ChangesNotCarriedError(why=f"more than {MOST_ENTRIES} names, most in {most}")
+                    if self.names > MAX_ENTRIES:
+                        most = _largest_folder(dict.fromkeys([*self.copies, self.at], 1))
+                        raise ChangesNotCarriedError(why=f"more than {MAX_ENTRIES} names, most in {most}")
                     if copy := self._unchanged(seen) or self._copy(seen, in_memory):
                         self.copies[seen.path] = copy
         except OSError as error:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
 
-    def settled_folders(self) -> dict[str, _Folder]:
+    def stable_folders(self) -> dict[str, _PrefetchedFolder]:
         """The folders in which any change will show in a ctime, and that share no file with another."""
-        quiet = {path for path, copy in self.copies.items() if self._is_quiet(copy.stat)}
+        quiet = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
         found = {
-            path: _Folder(self.copies[path]) for path in quiet if self.copies[path].entry.type in FOLDERS
+            path: _PrefetchedFolder(self.copies[path])
+            for path in quiet
+            if self.copies[path].entry.type in FOLDERS
         }
         for path in self.devices:
             found.pop(path.rpartition("/")[0], None)
@@ -146,13 +155,13 @@ class _Pass:
             elif folder := found.get(parent):
                 folder.copies[path] = copy
                 folder.cost += len(path) + copy.cost
-                if kind is not Type.DELETED:
+                if kind is not ChangeType.DELETED:
                     folder.ctimes[os.fsencode(name)] = copy.stat.st_ctime_ns
                 if kind in FOLDERS:
-                    folder.below.append((path, kind is Type.OPAQUE))
+                    folder.below.append((path, kind is ChangeType.OPAQUE))
         return found
 
-    def _known(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
+    def _reuse_folder(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
         """Take over an unchanged folder at once. Its own ctime vouches for its names, also on an overlay,
         where it is the upper folder's."""
         if (folder := self.folders.get(path)) is None:
@@ -169,61 +178,65 @@ class _Pass:
             return None
         finally:
             os.close(fd)
-        self._spend(folder.cost)
+        self._charge(folder.cost)
         self.names += len(folder.copies)
         self.copies |= folder.copies
         return folder.below
 
-    def _spend(self, count: int) -> None:
+    def _charge(self, count: int) -> None:
         self.spent += count
         if self.cancelled.is_set():
             raise PauseSpentError(path=self.at)
         if self.spent > self.most_bytes:
             costs = {path: copy.cost for path, copy in self.copies.items()}
-            most = _heaviest(costs | {self.at: self.spent - sum(costs.values())})
+            most = _largest_folder(costs | {self.at: self.spent - sum(costs.values())})
             raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {most}")
 
-    def _unchanged(self, seen: Seen) -> _Copy | None:
+    def _unchanged(self, seen: WalkedEntry) -> _EntryCopy | None:
         copy, now = self.earlier.get(seen.path), seen.stat
         if copy is None or copy.content is None or _version(copy.stat) != _version(now):
             return None
         if now.st_nlink > 1 and self.linked.setdefault((now.st_dev, now.st_ino), copy) is not copy:
             return None
-        self._spend(len(seen.path) + copy.cost)
+        self._charge(len(seen.path) + copy.cost)
         return copy
 
-    def _copy(self, seen: Seen, in_memory: bool) -> _Copy | None:
-        self._spend(len(seen.path))
+    def _copy(self, seen: WalkedEntry, in_memory: bool) -> _EntryCopy | None:
+        self._charge(len(seen.path))
         now = seen.stat
         if seen.deleted:
-            return _Copy(Entry(seen.path, Type.DELETED), now)
+            return _EntryCopy(ChangeEntry(seen.path, ChangeType.DELETED), now)
         if stat.S_ISDIR(now.st_mode):
-            return _Copy(_entry(seen.path, Type.OPAQUE if seen.opaque else Type.FOLDER, now), now)
+            return _EntryCopy(
+                _entry(seen.path, ChangeType.OPAQUE if seen.opaque else ChangeType.FOLDER, now), now
+            )
         if first := self.linked.get((now.st_dev, now.st_ino)):
-            return _Copy(Entry(seen.path, Type.HARDLINK, target=first.entry.path), now)
+            return _EntryCopy(ChangeEntry(seen.path, ChangeType.HARDLINK, target=first.entry.path), now)
         try:
-            with beneath(seen.folder, seen.name, os.O_PATH) as fd:
+            with opened_beneath(seen.folder, seen.name, os.O_PATH) as fd:
                 return self._copy_held(seen.path, fd, in_memory)
         except OSError as error:
             if error.errno in VANISHED:
                 return None
             raise OSError(error.errno, error.strerror, seen.path) from None
 
-    def _copy_held(self, path: str, fd: int, in_memory: bool) -> _Copy | None:
+    def _copy_held(self, path: str, fd: int, in_memory: bool) -> _EntryCopy | None:
         now = os.fstat(fd)
         match stat.S_IFMT(now.st_mode):
             case stat.S_IFREG:
-                return self._copy_file(path, fd, now, quiet=not in_memory and self._is_quiet(now))
+                return self._copy_file(path, fd, now, quiet=not in_memory and self._ctime_is_reliable(now))
             case stat.S_IFLNK:
-                self._spend(now.st_size)
-                return _Copy(replace(_entry(path, Type.SYMLINK, now), target=os.readlink("", dir_fd=fd)), now)
+                self._charge(now.st_size)
+                return _EntryCopy(
+                    replace(_entry(path, ChangeType.SYMLINK, now), target=os.readlink("", dir_fd=fd)), now
+                )
             case stat.S_IFIFO:
-                return _Copy(_entry(path, Type.FIFO, now), now)
+                return _EntryCopy(_entry(path, ChangeType.FIFO, now), now)
             case stat.S_IFCHR | stat.S_IFBLK:
                 self.devices.append(path)
         return None  # criu binds the job's sockets itself
 
-    def _is_quiet(self, now: os.stat_result) -> bool:
+    def _ctime_is_reliable(self, now: os.stat_result) -> bool:
         """Whether any change to a file on a disk will show in its ctime.
 
         Only the first store to a mapped page sets it (mm/filemap.c, filemap_page_mkwrite): either we know the
@@ -231,15 +244,15 @@ class _Pass:
         """
         return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
 
-    def _copy_file(self, path: str, fd: int, now: os.stat_result, *, quiet: bool) -> _Copy:
+    def _copy_file(self, path: str, fd: int, now: os.stat_result, *, quiet: bool) -> _EntryCopy:
         file, before = Path(f"/proc/self/fd/{fd}"), self.spent
-        copy = _Copy(_entry(path, Type.FILE, now), now, loss=_loss(file, now))
-        if self.reads is _Reads.ALL or (quiet and self.reads is _Reads.QUIET):
-            copy.content = CarriedBytes.read(file, now.st_size, spend=self._spend)
+        copy = _EntryCopy(_entry(path, ChangeType.FILE, now), now, loss=_loss(file, now))
+        if self.reads is _ReadScope.ALL or (quiet and self.reads is _ReadScope.QUIET):
+            copy.content = FileContents.read(file, now.st_size, spend=self._charge)
             if _version(os.fstat(fd)) != _version(now):
                 copy.loss = "a process outside the job changed it while it was copied"
         else:
-            self._spend(min(now.st_size, 512 * now.st_blocks))
+            self._charge(min(now.st_size, 512 * now.st_blocks))
         copy.cost = self.spent - before
         if not quiet:
             self.restless[path] = copy.cost
@@ -256,7 +269,7 @@ class _Pass:
         )
         return [
             Finding("container-file-inexact", Severity.WARNING, what, line, fix)
-            for line in sorted(lines)[:_NAMED]
+            for line in sorted(lines)[:_MAX_LISTED]
         ]
 
 
@@ -264,9 +277,11 @@ def _version(seen: os.stat_result) -> tuple[int, int, int]:
     return seen.st_ino, seen.st_ctime_ns, seen.st_size
 
 
-def _entry(path: str, kind: Type, now: os.stat_result) -> Entry:
+def _entry(path: str, kind: ChangeType, now: os.stat_result) -> ChangeEntry:
     mode = stat.S_IMODE(now.st_mode) & ~(0 if stat.S_ISDIR(now.st_mode) else SET_ID)
-    return Entry(path, kind, mode, now.st_uid, now.st_gid, now.st_mtime_ns, now.st_size * (kind is Type.FILE))
+    return ChangeEntry(
+        path, kind, mode, now.st_uid, now.st_gid, now.st_mtime_ns, now.st_size * (kind is ChangeType.FILE)
+    )
 
 
 def _loss(file: Path, now: os.stat_result) -> str:
@@ -276,7 +291,7 @@ def _loss(file: Path, now: os.stat_result) -> str:
     return f"it loses {', '.join(lost[:3])}" if lost else ""
 
 
-def _heaviest(weights: Mapping[str, int]) -> str:
+def _largest_folder(weights: Mapping[str, int]) -> str:
     """The deepest folder or file that has more than half of the weight."""
     left, half = sum(weights.values()), sum(weights.values()) / 2
     # Any such folder contains the median.
@@ -295,18 +310,18 @@ class TakenChanges:
         self._begun_ns = time.time_ns()
         self._areas = of_container(root)
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._most_bytes = min(MOST_BYTES, room // _MEMORY_PARTS)
+        self._most_bytes = min(MAX_BYTES, room // _MEMORY_DIVISOR)
         self._cancelled = threading.Event()
-        self._last = self._pass(_Reads.ALL)
+        self._last = self._new_scan(_ReadScope.ALL)
         self._thread = ThreadPoolExecutor(1, "changes")
         self._catching_up: Future[None] | None = None
         self._told: list[Finding] = []
         self._data_bytes = 0
 
-    def _pass(self, reads: _Reads, mapped: Collection[int] = ()) -> _Pass:
-        return _Pass(reads, self._most_bytes, self._begun_ns, self._cancelled, mapped)
+    def _new_scan(self, reads: _ReadScope, mapped: Collection[int] = ()) -> _ChangeScan:
+        return _ChangeScan(reads, self._most_bytes, self._begun_ns, self._cancelled, mapped)
 
-    def _run(self, one: _Pass) -> None:
+    def _run(self, one: _ChangeScan) -> None:
         as_its_user(self._root, lambda: one.run(self._root, self._areas))
 
     def preflight(self) -> list[Finding]:
@@ -319,7 +334,7 @@ class TakenChanges:
             Finding("container-files-left", Severity.WARNING, what, p, fix) for p in self._areas.left_out
         ]
         try:
-            self._run(survey := self._pass(_Reads.NOTHING))
+            self._run(survey := self._new_scan(_ReadScope.NOTHING))
         except ChangesNotCarriedError as error:
             what = "the snapshot can't carry what the container has written"
             return [
@@ -328,12 +343,12 @@ class TakenChanges:
             ]
         if (slow := sum(survey.restless.values())) > _SLOW_BYTES:
             what = "the container's files that are in memory, or being written, are copied in the pause"
-            evidence = f"{slow >> 20} MiB, most in {_heaviest(survey.restless)}"
+            evidence = f"{slow >> 20} MiB, most in {_largest_folder(survey.restless)}"
             found.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))
         self._told = survey.losses()
         return found + self._told
 
-    def read_ahead(self, mapped: Iterable[str]) -> None:
+    def prefetch(self, mapped: Iterable[str]) -> None:
         """While the job runs. Raises :class:`ChangesNotCarriedError`.
 
         :param mapped: the files that the job can change without a trace in their ctime.
@@ -341,11 +356,11 @@ class TakenChanges:
         inodes = set()
         for path in mapped:
             with suppress(OSError):
-                inodes.add(look(path, self._root).st_ino)
-        self._run(ahead := self._pass(_Reads.QUIET, inodes))
-        self._last.earlier, self._last.folders = ahead.copies, ahead.settled_folders()
+                inodes.add(stat_path(path, self._root).st_ino)
+        self._run(ahead := self._new_scan(_ReadScope.QUIET, inodes))
+        self._last.earlier, self._last.folders = ahead.copies, ahead.stable_folders()
 
-    def catch_up(self) -> Future[None]:
+    def start_final_scan(self) -> Future[None]:
         """As soon as the job has stopped; returns at once."""
         self._catching_up = self._catching_up or self._thread.submit(self._run, self._last)
         return self._catching_up
@@ -353,27 +368,27 @@ class TakenChanges:
     def wait(self, left: Callable[[], timedelta]) -> None:
         """Before the job resumes. Raises `PauseSpentError` or :class:`ChangesNotCarriedError`."""
         try:
-            self.catch_up().result(min(left(), timedelta(days=1)).total_seconds())
+            self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
         except TimeoutError:
             raise PauseSpentError(path=self._last.at) from None
 
     def __contains__(self, path: str) -> bool:
         return path in self._last.copies
 
-    def described(self, record: FileRecord) -> FileRecord:
+    def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
         """The record of a file that is among the changes, with its facts at the stop."""
-        return with_facts(record, self._last.copies[record.path].stat)
+        return with_stat(record, self._last.copies[record.path].stat)
 
-    def streams(self, held: Collection[str] = ()) -> dict[str, CarriedBytes]:
+    def streams(self, held: Collection[str] = ()) -> dict[str, FileContents]:
         """After the pause: the bytes to store, by stream name.
 
         :param held: the changed files that the job has open or mapped.
         """
-        for path in of_hooks({path: copy.entry for path, copy in self._last.copies.items()}, held):
+        for path in written_by_hooks({path: copy.entry for path, copy in self._last.copies.items()}, held):
             del self._last.copies[path]
         self._last.earlier, self._last.folders = {}, {}
         copies = sorted(
-            self._last.copies.values(), key=lambda c: (c.entry.type is Type.HARDLINK, c.entry.path)
+            self._last.copies.values(), key=lambda c: (c.entry.type is ChangeType.HARDLINK, c.entry.path)
         )
         streams = changes_format.encode((copy.entry, copy.content) for copy in copies)
         self._data_bytes = streams[DATA].size if DATA in streams else 0
@@ -391,7 +406,11 @@ class TakenChanges:
         copies = self._last.copies
         areas = sorted({innermost(path, self._areas.points) for path in copies})
         return {
-            KEY: asdict(Summary(areas, sorted(set(held)), len(copies), self._data_bytes, origin(self._root)))
+            KEY: asdict(
+                ChangesSummary(
+                    areas, sorted(set(held)), len(copies), self._data_bytes, root_identity(self._root)
+                )
+            )
         }
 
     def close(self) -> None:

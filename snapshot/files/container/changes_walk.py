@@ -13,20 +13,20 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
-from cw_snapshot.snapshot.files.container.areas import Areas
-from cw_snapshot.snapshot.files.take.required_paths import born
+from cw_snapshot.snapshot.files.container.areas import WritableAreas
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, open_beneath
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY
 VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
 """The name was deleted, or has become a link or a mount point, since it was listed."""
-Known = Callable[[str, int, str], list[tuple[str, bool]] | None]
+FolderShortcut = Callable[[str, int, str], list[tuple[str, bool]] | None]
 """Called with a folder's path, its area's descriptor and its path from there. To have the folder's names
 skipped, it returns the paths of its subfolders and whether they are opaque."""
 
 
-class Seen(NamedTuple):
+class WalkedEntry(NamedTuple):
     """A name in an area."""
 
     path: str
@@ -40,7 +40,7 @@ class Seen(NamedTuple):
 
 
 @contextmanager
-def beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
+def opened_beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
     """A descriptor from :func:`open_beneath`. Leading slashes are ignored."""
     fd = open_beneath(folder, path.lstrip("/") or ".", flags)
     try:
@@ -49,16 +49,18 @@ def beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
         os.close(fd)
 
 
-def origin(root: ContainerRoot) -> str:
+def root_identity(root: ContainerRoot) -> str:
     """Tells a container's root folder from that of any other; empty where that is not possible."""
-    with hold("/", root) as top:
-        return f"{top.stat.st_ino}:{made}" if root.upper and (made := born(top)) else ""
+    with open_path("/", root) as top:
+        return f"{top.stat.st_ino}:{made}" if root.upper and (made := birth_time(top)) else ""
 
 
-def walk(root: ContainerRoot, areas: Areas, area: str, known: Known = lambda *_: None) -> Iterator[Seen]:
+def walk(
+    root: ContainerRoot, areas: WritableAreas, area: str, known: FolderShortcut = lambda *_: None
+) -> Iterator[WalkedEntry]:
     """Every name that the container has touched in an area, folders before their contents."""
     with ExitStack() as opened:
-        top, upper = opened.enter_context(hold(area, root)).fd, None
+        top, upper = opened.enter_context(open_path(area, root)).fd, None
         if area == "/" and root.upper is not None:
             upper = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
             opened.callback(os.close, upper)
@@ -70,8 +72,8 @@ def walk(root: ContainerRoot, areas: Areas, area: str, known: Known = lambda *_:
                     pending += below
                     continue
                 with (
-                    beneath(top, path[len(area) :]) as folder,
-                    beneath(top if upper is None or opaque else upper, path[len(area) :]) as names,
+                    opened_beneath(top, path[len(area) :]) as folder,
+                    opened_beneath(top if upper is None or opaque else upper, path[len(area) :]) as names,
                 ):
                     for seen in _list(path, folder, names, areas):
                         if not stat.S_ISDIR(seen.stat.st_mode) or seen.deleted:
@@ -85,17 +87,17 @@ def walk(root: ContainerRoot, areas: Areas, area: str, known: Known = lambda *_:
                     raise OSError(error.errno, error.strerror, path or "/") from None
 
 
-def _list(parent: str, folder: int, names: int, areas: Areas) -> Iterator[Seen]:
+def _list(parent: str, folder: int, names: int, areas: WritableAreas) -> Iterator[WalkedEntry]:
     with os.scandir(names) as entries:
         for entry in entries:
             name = entry.name
             if (path := f"{parent}/{name}") in areas.points:  # not even stat: a volume may hang
                 continue
             try:
-                yield Seen(path, os.lstat(name, dir_fd=folder), folder, name)
+                yield WalkedEntry(path, os.lstat(name, dir_fd=folder), folder, name)
             except FileNotFoundError:
                 with suppress(FileNotFoundError):
-                    yield Seen(path, os.lstat(name, dir_fd=names), folder, name, deleted=True)
+                    yield WalkedEntry(path, os.lstat(name, dir_fd=names), folder, name, deleted=True)
 
 
 def _hides_the_image(upper: int, name: str) -> bool:

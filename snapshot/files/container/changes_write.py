@@ -10,18 +10,18 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.files.container.areas import Areas, innermost, is_within
-from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, Entry, Type
-from cw_snapshot.snapshot.files.container.changes_walk import beneath
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, is_within
+from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, ChangeEntry, ChangeType
+from cw_snapshot.snapshot.files.container.changes_walk import opened_beneath
 
 
-class Writer:
+class ChangeWriter:
     """Changes names in the areas of a container.
 
     :param tops: a descriptor of each area.
     """
 
-    def __init__(self, areas: Areas, tops: Mapping[str, int]) -> None:
+    def __init__(self, areas: WritableAreas, tops: Mapping[str, int]) -> None:
         self._areas = areas
         self._tops = tops
         self.added: list[str] = []
@@ -37,7 +37,7 @@ class Writer:
         parent, _, name = path.rpartition("/")
         area = innermost(parent, self._areas.points)
         try:
-            with beneath(self._tops[area], parent[len(area) :], os.O_PATH | os.O_DIRECTORY) as folder:
+            with opened_beneath(self._tops[area], parent[len(area) :], os.O_PATH | os.O_DIRECTORY) as folder:
                 yield folder, name
         except OSError as error:
             raise OSError(error.errno, error.strerror, path) from None
@@ -47,7 +47,7 @@ class Writer:
         with self._parent(path) as (folder, name):
             os.rename(name, new_name, src_dir_fd=folder, dst_dir_fd=folder)
 
-    def write(self, entries: Mapping[str, Entry], data: int, own: Collection[str]) -> None:
+    def write(self, entries: Mapping[str, ChangeEntry], data: int, own: Collection[str]) -> None:
         """Make the entries.
 
         :param data: a descriptor of their bytes.
@@ -57,15 +57,15 @@ class Writer:
             with self._parent(path) as (folder, name):
                 if not self._make_room(entry, folder, name):
                     self._make(entry, folder, name, data)
-                elif entry.type is Type.OPAQUE:
+                elif entry.type is ChangeType.OPAQUE:
                     for child in self._children(path):
                         if child not in entries and child not in own:
                             self.remove(child)
         for entry in reversed([entry for entry in entries.values() if entry.type in FOLDERS]):
-            with self._parent(entry.path) as (folder, name), beneath(folder, name) as fd:
-                _set_facts(fd, entry)
+            with self._parent(entry.path) as (folder, name), opened_beneath(folder, name) as fd:
+                _set_attributes(fd, entry)
 
-    def _make_room(self, entry: Entry, folder: int, name: str) -> bool:
+    def _make_room(self, entry: ChangeEntry, folder: int, name: str) -> bool:
         """Remove what has the entry's name, or return True if that can stay."""
         try:
             now = os.lstat(name, dir_fd=folder)
@@ -77,38 +77,38 @@ class Writer:
             if alike:
                 self.found.add(entry.path)
             return True
-        both_links = entry.type is Type.SYMLINK and stat.S_ISLNK(now.st_mode)
+        both_links = entry.type is ChangeType.SYMLINK and stat.S_ISLNK(now.st_mode)
         if both_links and alike and os.readlink(name, dir_fd=folder) == entry.target:
             return True  # runtimes make some in every container
         self.remove(entry.path)
         return False
 
-    def _make(self, entry: Entry, folder: int, name: str, data: int) -> None:
+    def _make(self, entry: ChangeEntry, folder: int, name: str, data: int) -> None:
         match entry.type:
-            case Type.FOLDER | Type.OPAQUE:
+            case ChangeType.FOLDER | ChangeType.OPAQUE:
                 os.mkdir(name, 0o700, dir_fd=folder)
-            case Type.FILE:
+            case ChangeType.FILE:
                 fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
                 try:
                     _fill(fd, entry, data)
-                    _set_facts(fd, entry)
+                    _set_attributes(fd, entry)
                     self.inodes[entry.path] = os.fstat(fd).st_ino
                 finally:
                     os.close(fd)
-            case Type.HARDLINK:
-                with self._parent(entry.target) as first, beneath(*first, os.O_PATH) as fd:
-                    _insist(os.fstat(fd).st_ino == self.inodes[entry.target])
+            case ChangeType.HARDLINK:
+                with self._parent(entry.target) as first, opened_beneath(*first, os.O_PATH) as fd:
+                    _require_same_file(os.fstat(fd).st_ino == self.inodes[entry.target])
                     os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=folder, follow_symlinks=True)
                 self.inodes[entry.path] = self.inodes[entry.target]
-            case Type.SYMLINK:
+            case ChangeType.SYMLINK:
                 os.symlink(entry.target, name, dir_fd=folder)
                 _finish_special(entry, folder, name, stat.S_IFLNK)
-            case Type.FIFO:
+            case ChangeType.FIFO:
                 os.mkfifo(name, 0o600, dir_fd=folder)
                 _finish_special(entry, folder, name, stat.S_IFIFO)
 
     def _children(self, path: str) -> list[str]:
-        with self._parent(path) as (folder, name), beneath(folder, name) as fd:
+        with self._parent(path) as (folder, name), opened_beneath(folder, name) as fd:
             return [f"{path}/{child}" for child in os.listdir(fd)]
 
     def remove(self, top: str) -> None:
@@ -129,12 +129,12 @@ class Writer:
                     os.rmdir(name, dir_fd=folder)
 
 
-def _insist(ours: bool) -> None:
+def _require_same_file(ours: bool) -> None:
     if not ours:
         raise OSError(errno.ESTALE, "it was replaced while it was being created")
 
 
-def _fill(fd: int, entry: Entry, data: int) -> None:
+def _fill(fd: int, entry: ChangeEntry, data: int) -> None:
     os.ftruncate(fd, entry.size)
     for offset, at, length in entry.extents:
         os.lseek(fd, offset, os.SEEK_SET)
@@ -143,15 +143,15 @@ def _fill(fd: int, entry: Entry, data: int) -> None:
             done += os.sendfile(fd, data, at + done, length - done)
 
 
-def _finish_special(entry: Entry, folder: int, name: str, kind: int) -> None:
-    with beneath(folder, name, os.O_PATH) as fd:
-        _insist(stat.S_IFMT(os.fstat(fd).st_mode) == kind)
+def _finish_special(entry: ChangeEntry, folder: int, name: str, kind: int) -> None:
+    with opened_beneath(folder, name, os.O_PATH) as fd:
+        _require_same_file(stat.S_IFMT(os.fstat(fd).st_mode) == kind)
         # The kernel jumps to the inode itself and stops there, even at a link (fs/namei.c, nd_jump_link).
-        _set_facts(Path(f"/proc/self/fd/{fd}"), entry)
+        _set_attributes(Path(f"/proc/self/fd/{fd}"), entry)
 
 
-def _set_facts(file: int | Path, entry: Entry) -> None:
+def _set_attributes(file: int | Path, entry: ChangeEntry) -> None:
     os.chown(file, entry.uid, entry.gid)
-    if entry.type is not Type.SYMLINK:
+    if entry.type is not ChangeType.SYMLINK:
         os.chmod(file, entry.mode)  # noqa: PTH101 (may be a descriptor)
     os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from cw_snapshot.snapshot.files.container.changes_format import Entry, Type
+from cw_snapshot.snapshot.files.container.changes_format import ChangeEntry, ChangeType
 from cw_snapshot.snapshot.runtimes import injected_files
 
 _HOOKS_NS = 60 * 10**9
 """All hooks of a container run within this time."""
 
 
-def of_hooks(entries: Mapping[str, Entry], held: Collection[str]) -> set[str]:
+def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) -> set[str]:
     """The paths that a snapshot leaves out, and that a restore ignores in older snapshots.
 
     :param held: the files that the job has open or mapped. They must come back whoever wrote them.
@@ -19,7 +19,7 @@ def of_hooks(entries: Mapping[str, Entry], held: Collection[str]) -> set[str]:
     found = {
         path
         for path, entry in entries.items()
-        if injected_files.is_hooks_file(path, entry.target if entry.type is Type.SYMLINK else "")
+        if injected_files.is_hook_file(path, entry.target if entry.type is ChangeType.SYMLINK else "")
     }
     if not found:
         return found
@@ -36,5 +36,5 @@ def of_hooks(entries: Mapping[str, Entry], held: Collection[str]) -> set[str]:
         if any(abs(entries[path].mtime_ns - time) < _HOOKS_NS for time in times)
         and all(entries[path].mtime_ns < time for time in inputs)
     }
-    needed = {*held, *(entry.target for entry in entries.values() if entry.type is Type.HARDLINK)}
-    return {path for path in found if path not in needed or injected_files.is_hooks_folder(path)}
+    needed = {*held, *(entry.target for entry in entries.values() if entry.type is ChangeType.HARDLINK)}
+    return {path for path in found if path not in needed or injected_files.is_hook_folder(path)}

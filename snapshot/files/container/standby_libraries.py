@@ -17,29 +17,29 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.library_builds import (
     BUILDS,
     CURRENT,
     LIBRARIES,
-    MOST_BUILDS,
-    MOST_BYTES,
+    MAX_BUILD_BYTES,
+    MAX_BUILDS_PER_OWNER,
     NAME,
-    Builds,
-    name_of,
+    LibraryBuilds,
+    build_name,
 )
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
-from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.runtimes import lookup
 
 KEY = "libraries"
-"""Of the list of :class:`CarriedBuild` in a tree's metadata."""
+"""Of the list of :class:`StoredBuild` in a tree's metadata."""
 
 
 @dataclass(frozen=True, slots=True)
-class CarriedBuild:
+class StoredBuild:
     """One folder of libraries in a snapshot."""
 
     folder: str
@@ -56,24 +56,24 @@ def _standby_folder(folder: str) -> str:
     return re.sub(rf"/{BUILDS}/{NAME}\Z", "", folder)
 
 
-def _ours(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str, str]]:
+def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str, str]]:
     """Each with its folder and name."""
     split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
     return [(record, folder, name) for record, folder, name in split if name in LIBRARIES]
 
 
-def carried_builds(metadata: Mapping[str, Any]) -> list[CarriedBuild]:
+def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
     """Raises :class:`ChangesUnreadableError`."""
 
-    def parse(one: object) -> CarriedBuild:
+    def parse(one: object) -> StoredBuild:
         match one:
             case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)} if (
                 re.fullmatch(NAME, name)
                 and sizes
                 and all(file in LIBRARIES and type(size) is int and size > 0 for file, size in sizes.items())
-                and sum(sizes.values()) <= MOST_BYTES
+                and sum(sizes.values()) <= MAX_BUILD_BYTES
             ):
-                return CarriedBuild(folder, name, sizes)
+                return StoredBuild(folder, name, sizes)
         raise ChangesUnreadableError(why="its list of our libraries is malformed")
 
     listed = metadata.get(KEY, [])
@@ -82,24 +82,24 @@ def carried_builds(metadata: Mapping[str, Any]) -> list[CarriedBuild]:
 
 def take(
     records: Iterable[FileRecord], root: ContainerRoot
-) -> tuple[dict[str, Any], dict[str, CarriedBytes]]:
+) -> tuple[dict[str, Any], dict[str, FileContents]]:
     """After the pause: additions to the tree's metadata, and their streams."""
-    builds, streams = [], dict[str, CarriedBytes]()
-    folders = {folder for _, folder, _ in _ours(records)}
+    builds, streams = [], dict[str, FileContents]()
+    folders = {folder for _, folder, _ in _own_libraries(records)}
     for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
-        :MOST_BUILDS
+        :MAX_BUILDS_PER_OWNER
     ]:
         if files := as_its_user(root, partial(_read, folder, root)):
-            build = CarriedBuild(folder, name_of(files), {name: len(data) for name, data in files.items()})
+            build = StoredBuild(folder, build_name(files), {name: len(data) for name, data in files.items()})
             builds.append(asdict(build))
-            streams |= {build.stream(n): CarriedBytes([(0, data)], len(data)) for n, data in files.items()}
+            streams |= {build.stream(n): FileContents([(0, data)], len(data)) for n, data in files.items()}
     return {KEY: builds} if builds else {}, streams
 
 
 def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
-    files, left = {}, MOST_BYTES
+    files, left = {}, MAX_BUILD_BYTES
     for name in LIBRARIES:
-        with suppress(OSError), hold(f"{folder}/{name}", root) as file:
+        with suppress(OSError), open_path(f"{folder}/{name}", root) as file:
             if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= left:
                 left -= file.stat.st_size
                 with file.path.open("rb") as content:
@@ -107,10 +107,10 @@ def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
     return {name: data for name, data in files.items() if data}
 
 
-class RestoredLibraries:
+class RestoredStandbyLibraries:
     """Finds a job's libraries in the standby folder of its new node. Making one changes nothing.
 
-    :param registry: as for :meth:`Builds.offer`.
+    :param registry: as for :meth:`LibraryBuilds.publish`.
     """
 
     def __init__(
@@ -121,15 +121,15 @@ class RestoredLibraries:
         registry: Path | None,
     ) -> None:
         self._root = root
-        self._needed: dict[str, tuple[CarriedBuild, Builds]] = {}
+        self._needed: dict[str, tuple[StoredBuild, LibraryBuilds]] = {}
         self.moved: dict[str, str] = {}
         """New paths by the old ones."""
         self.supplied: set[int] = set()
         """The ids of the files that :meth:`supply` vouches for."""
-        carried = {build.folder: build for build in carried_builds(metadata)}
-        for record, folder, name in _ours(records):
+        carried = {build.folder: build for build in stored_builds(metadata)}
+        for record, folder, name in _own_libraries(records):
             top = _standby_folder(folder)
-            if not (builds := Builds.seen_at(registry, top, root)):
+            if not (builds := LibraryBuilds.mounted_at(registry, top, root)):
                 continue
             if (build := carried.get(folder)) and name in build.sizes:
                 self._needed[folder] = build, builds
@@ -140,7 +140,7 @@ class RestoredLibraries:
                 # other may be a stranger's, with a forged build-id.
                 self.moved[record.path] = f"{top}/{BUILDS}/{builds.current}/{name}"
 
-    def supply(self, pour: PourFile) -> dict[int, ImageEdit]:
+    def supply(self, pour: WriteStoredFile) -> dict[int, ImageEdit]:
         """Add the builds that the node lacks, and keep all while the container lives.
 
         :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
@@ -157,12 +157,12 @@ class RestoredLibraries:
 
 def _leads_to_current(path: str, root: ContainerRoot) -> bool:
     place = PurePosixPath(path)
-    with suppress(OSError), hold(str(place.parent), root) as folder:
+    with suppress(OSError), open_path(str(place.parent), root) as folder:
         return os.readlink(place.name, dir_fd=folder.fd) == f"{BUILDS}/{CURRENT}/{place.name}"
     return False
 
 
-def _fetch(pour: PourFile, stream: str, size: int) -> bytes:
+def _fetch(pour: WriteStoredFile, stream: str, size: int) -> bytes:
     """A stream that is longer than `size` comes back empty, and is never read."""
     with os.fdopen(os.memfd_create("cw-library", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "rb") as file:
         os.ftruncate(file.fileno(), size)

@@ -13,19 +13,19 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files import databases, locked_files
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.contents import on_tmpfs
-from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, Kind, draft_kind, kind_of
+from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.library_builds import LIBRARIES
-from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FileNow, FilePolicy, decide
-from cw_snapshot.snapshot.files.restore.suggestions import with_choices
-from cw_snapshot.snapshot.files.take.file_capture import digest, present_name
+from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, is_volatile, primary_record
+from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
+from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
+from cw_snapshot.snapshot.files.take.file_capture import current_name, digest
 from cw_snapshot.snapshot.files.take.mtimes import SECOND
-from cw_snapshot.snapshot.files.take.required_paths import born
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, Held, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, stat_path
 from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
-_OF_THE_RUNTIME = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
+_RUNTIME_FILES = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
 
 
 class FilesDifferError(CwError):
@@ -39,47 +39,47 @@ class FilesDifferError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def observe(record: FileRecord, root: Root = ROOT) -> FileNow:
+def inspect_file(record: FileRecord, root: Root = ROOT) -> CurrentFile:
     """A file of the job as it is found now.
 
     :param root: our path to the job's file system root.
     """
-    now = _observe(record, root)
+    now = _inspect_path(record, root)
     if record.sequential:
-        with suppress(OSError), hold(Path(record.path).parent, root) as folder:
-            if made := born(folder):
+        with suppress(OSError), open_path(Path(record.path).parent, root) as folder:
+            if made := birth_time(folder):
                 return replace(now, folder_newer=made > record.mtime_ns / 1e9)
     return now
 
 
-def _observe(record: FileRecord, root: Root) -> FileNow:
+def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
     try:
-        with hold(record.path, root) as file:
-            return replace(_found(record, file), inode=file.stat.st_ino)
+        with open_path(record.path, root) as file:
+            return replace(_inspect_existing(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
-        return FileNow(
+        return CurrentFile(
             False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record.path, root)
         )
     except OSError as error:
-        return FileNow(False, obstacle=f"it can't be opened: {error.strerror}")
+        return CurrentFile(False, obstacle=f"it can't be opened: {error.strerror}")
 
 
-def _found(record: FileRecord, file: Held) -> FileNow:
+def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
     now = file.stat
     if not stat.S_ISREG(now.st_mode):
-        return FileNow(True, mode=now.st_mode)
-    if why := foreign(record, now):
-        return FileNow(True, obstacle=why)
+        return CurrentFile(True, mode=now.st_mode)
+    if why := why_wrong_owner(record, now):
+        return CurrentFile(True, obstacle=why)
     head = b""
     if record.writable:
         with suppress(OSError), file.path.open("rb") as content:
             head = content.read(len(SQLITE_MAGIC))
     built = build_id(file.path) if record.build_id else ""
-    found = FileNow(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file))
+    found = CurrentFile(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file))
     return replace(found, sqlite=head == SQLITE_MAGIC, hdf5=head.startswith(HDF5_MAGIC))
 
 
-def foreign(record: FileRecord, now: os.stat_result) -> str:
+def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
     """Why root must not give the job this file instead of the recorded one; empty if it may."""
     if not record.ino:
         return ""  # the take could not inspect it
@@ -93,31 +93,31 @@ def foreign(record: FileRecord, now: os.stat_result) -> str:
     return ""
 
 
-def same_prefix(record: FileRecord, file: Held) -> bool | None:
+def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     """Whether a regular file begins with the bytes of a record; None where that is unknown."""
     now = file.stat
     if not record.digest or now.st_size < record.size:
         return None
-    weak = record.sampled or _maybe_later(record, now)
-    if weak and record.times_tell and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size):
+    weak = record.sampled or _digest_may_be_late(record, now)
+    if weak and record.mtime_is_reliable and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size):
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False
     return None if weak else True  # it can only prove a difference
 
 
-def _maybe_later(record: FileRecord, now: os.stat_result) -> bool:
+def _digest_may_be_late(record: FileRecord, now: os.stat_result) -> bool:
     """Whether the digest may be of bytes that the job wrote after the stop. Older versions hashed a draft
     whatever its time, and believed times of whole seconds."""
     if record.carried or record.settled or not record.in_place:
         return False
-    return bool(draft_kind(record)) or (now.st_size > record.size and not record.mtime_ns % SECOND)
+    return bool(temporary_kind(record)) or (now.st_size > record.size and not record.mtime_ns % SECOND)
 
 
 def _renamed_to(record: FileRecord, root: Root) -> str:
-    if record.writable and record.digest and (name := present_name(record, root)):
-        with suppress(OSError), hold(name, root) as file:
-            own = stat.S_ISREG(file.stat.st_mode) and not foreign(record, file.stat)
+    if record.writable and record.digest and (name := current_name(record, root)):
+        with suppress(OSError), open_path(name, root) as file:
+            own = stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat)
             if own and same_prefix(record, file):  # inode numbers are reused
                 return name
     return ""
@@ -125,13 +125,13 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
 
 def folder_gone(path: str, root: Root) -> bool:
     """Whether a file's folder is missing, and was not a temporary one."""
-    nearest = next((folder for folder in Path(path).parents if _leads_somewhere(folder, root)), ROOT)
+    nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
     return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
 
 
-def _leads_somewhere(path: Path, root: Root) -> bool:
+def _exists(path: Path, root: Root) -> bool:
     try:
-        look(path, root)
+        stat_path(path, root)
     except OSError:
         return False
     return True
@@ -151,7 +151,7 @@ def decide_all(
     outputs: Collection[str] = (),
     root: Root = ROOT,
     locked: Collection[str] | None = None,
-) -> list[Decision]:
+) -> list[FileDecision]:
     """Decide about every file. All records of a file share its fate; the leading one comes first.
 
     :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
@@ -159,20 +159,20 @@ def decide_all(
     :param outputs: where the root's stdout and stderr go.
     :param locked: the files that the job had locked, if the snapshot says so.
     """
-    groups = by_path(records)
+    groups = group_by_path(records)
     seen = []
-    for first in map(lead, groups.values()):
-        now = observe(first, root)
+    for first in map(primary_record, groups.values()):
+        now = inspect_file(first, root)
         kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
-        kind = Kind.OWN_LOG if first.path == own_log and first.append else kind
+        kind = FileKind.OWN_LOG if first.path == own_log and first.append else kind
         seen.append((first, _with_other_users(first.path, now, kind, root), kind))
 
-    def under(choice: FilePolicy) -> list[Decision]:
+    def under(choice: FilePolicy) -> list[FileDecision]:
         return [_decide_one(first, now, choice, kind, redirect_to, root) for first, now, kind in seen]
 
     leads = under(policy)
-    if any(decision.act is Act.REFUSE for decision in leads):
-        leads = with_choices(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
+    if any(decision.act is FileAction.REFUSE for decision in leads):
+        leads = with_suggestions(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
     return [
         one
         for decision, group in zip(leads, groups.values(), strict=True)
@@ -180,51 +180,56 @@ def decide_all(
     ]
 
 
-def _with_other_users(path: str, now: FileNow, kind: Kind, root: Root) -> FileNow:
+def _with_other_users(path: str, now: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
     """Add what other users of a database have done to it."""
-    if kind is Kind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
-        return replace(now, in_use=locked_files.in_use(path, root))
-    replaced = kind is Kind.DATABASE and not now.exists and databases.is_manifest(path)
-    if replaced and _leads_somewhere(Path(path).with_name("CURRENT"), root):
+    if kind is FileKind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
+        return replace(now, in_use=locked_files.is_locked(path, root))
+    replaced = kind is FileKind.DATABASE and not now.exists and databases.is_manifest(path)
+    if replaced and _exists(Path(path).with_name("CURRENT"), root):
         why = "it is gone; its database has been opened since, and no longer fits the job's memory"
         return replace(now, obstacle=f"{why}: restart the job")
     return now
 
 
 def _decide_one(
-    record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, redirect_to: Path | None, root: Root
-) -> Decision:
+    record: FileRecord,
+    now: CurrentFile,
+    policy: FilePolicy,
+    kind: FileKind,
+    redirect_to: Path | None,
+    root: Root,
+) -> FileDecision:
     decision = decide(record, now, policy, kind)
     if isinstance(root, ContainerRoot):
         decision = _in_container(decision, now)
     if (
-        decision.act is Act.REDIRECT
+        decision.act is FileAction.REDIRECT
         and redirect_to
-        and (why := _taken(redirected(record, redirect_to), root))
+        and (why := _why_unavailable(redirected_path(record, redirect_to), root))
     ):
-        return Decision(record, Act.REFUSE, f"{why}; name another DIR")
+        return FileDecision(record, FileAction.REFUSE, f"{why}; name another DIR")
     return replace(decision, inode=now.inode)
 
 
-def _in_container(decision: Decision, now: FileNow) -> Decision:
+def _in_container(decision: FileDecision, now: CurrentFile) -> FileDecision:
     record = decision.record
-    if record.path in _OF_THE_RUNTIME and not record.writable and stat.S_ISREG(now.mode):
-        return Decision(record, Act.APPEND, "every container has its own")
-    if record.our_launcher and decision.creates:  # nothing of a container goes into the state directory
-        return Decision(record, Act.REFUSE, "it is missing in this container, or is another build")
-    if decision.act is Act.REFUSE and Path(record.path).name in LIBRARIES:
+    if record.path in _RUNTIME_FILES and not record.writable and stat.S_ISREG(now.mode):
+        return FileDecision(record, FileAction.APPEND, "every container has its own")
+    if record.is_own_binary and decision.creates:  # nothing of a container goes into the state directory
+        return FileDecision(record, FileAction.REFUSE, "it is missing in this container, or is another build")
+    if decision.act is FileAction.REFUSE and Path(record.path).name in LIBRARIES:
         fix = "the standby folder needs it from the node that ran the job, see docs/guides/upgrading.md"
         return replace(decision, why=f"{decision.why}; {fix}")
-    if decision.act is Act.REFUSE and is_driver_file(record.path):
+    if decision.act is FileAction.REFUSE and is_driver_file(record.path):
         fix = "the runtime mounts it from the node: give the container GPUs, on a node with the job's driver"
         return replace(decision, why=f"{decision.why}; {fix}")
     return decision
 
 
-def _taken(target: Path, root: Root) -> str:
+def _why_unavailable(target: Path, root: Root) -> str:
     """Why no file can be made there; else empty."""
     try:
-        look(target, root)
+        stat_path(target, root)
     except FileNotFoundError:
         return ""
     except OSError as error:
@@ -232,12 +237,12 @@ def _taken(target: Path, root: Root) -> str:
     return f"{target} exists already"
 
 
-def redirected(record: FileRecord, folder: Path) -> Path:
+def redirected_path(record: FileRecord, folder: Path) -> Path:
     """Where the copy of a file goes. A name can be put into the images only as UTF-8."""
     return folder / os.fsencode(record.path.lstrip("/")).decode(errors="backslashreplace")
 
 
-def refuse_if_needed(decisions: Sequence[Decision]) -> None:
+def refuse_if_needed(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesDifferError` with one line for every file that blocks the restore."""
-    if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is Act.REFUSE}):
+    if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE}):
         raise FilesDifferError(count=len(lines), evidence=lines)

@@ -18,13 +18,18 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError, foreign, redirected, same_prefix
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision
+from cw_snapshot.snapshot.files.restore.comparison import (
+    FilesDifferError,
+    redirected_path,
+    same_prefix,
+    why_wrong_owner,
+)
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.kernel.access.credentials import acting_as, reopen, set_owner_and_mode
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, Held, exists, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, exists, open_path, stat_path
 
-PourFile = Callable[[FileRecord, int], None]
+WriteStoredFile = Callable[[FileRecord, int], None]
 """Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
 _LONGEST_STEM = 200
 """Bytes; leaves room for a suffix within NAME_MAX."""
@@ -42,9 +47,9 @@ class ImageEdit:
 
 
 def apply(
-    decisions: Sequence[Decision],
+    decisions: Sequence[FileDecision],
     *,
-    pour: PourFile,
+    pour: WriteStoredFile,
     redirect_to: Path | None,
     tag: str,
     notes: list[str],
@@ -63,59 +68,65 @@ def apply(
     ours: dict[str, Path] = {}
     for decision in decisions:
         record = decision.record
-        if decision.act in (Act.USE, Act.OLD_COPY):
+        if decision.act in (FileAction.USE, FileAction.OLD_COPY):
             continue
-        moved = redirected(record, redirect_to) if decision.act is Act.REDIRECT and redirect_to else None
-        if decision.act is Act.REDIRECT and record.our_launcher and own is not None:
-            moved = ours.setdefault(record.path, _place_for(Path(record.path).name, own, ours.values()))
+        moved = (
+            redirected_path(record, redirect_to)
+            if decision.act is FileAction.REDIRECT and redirect_to
+            else None
+        )
+        if decision.act is FileAction.REDIRECT and record.is_own_binary and own is not None:
+            moved = ours.setdefault(record.path, _own_binary_path(Path(record.path).name, own, ours.values()))
         if record.path not in done:
             done.add(record.path)
-            notes += _change(decision, moved or Path(record.path), pour, tag, root)
+            notes += _apply_one(decision, moved or Path(record.path), pour, tag, root)
         edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
-        if decision.act is Act.KEEP:
-            end = look(record.path, root).st_size if record.pos >= record.size else None
+        if decision.act is FileAction.KEEP:
+            end = stat_path(record.path, root).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
             where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
             notes.append(f"kept {record.path}; the job continues {where}")
     return edits
 
 
-def _place_for(name: str, own: Path, taken: Collection[Path]) -> Path:
+def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
     """A job may map two builds of a library: its snapshot's, and the installed one in newer processes."""
     usual = own / "native" / name
     return own / str(len(taken)) / "native" / name if usual in taken else usual
 
 
-def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root) -> Iterator[str]:
+def _apply_one(
+    decision: FileDecision, path: Path, pour: WriteStoredFile, tag: str, root: Root
+) -> Iterator[str]:
     """Make the change that a file needs, and describe it."""
     record = decision.record
     fill = partial(
-        pour if record.carried else partial(_copy_head, root, decision.source or record.path), record
+        pour if record.carried else partial(_copy_prefix, root, decision.source or record.path), record
     )
     match decision.act:
-        case Act.CREATE:
+        case FileAction.CREATE:
             _create_as_it_was(root, path, record, fill)
             yield f"created {path}" + (
                 f" from the first part of {decision.source}" if decision.source else ""
             )
-        case Act.CREATE_EMPTY | Act.KEEP if decision.creates:
+        case FileAction.CREATE_EMPTY | FileAction.KEEP if decision.creates:
             with suppress(FileExistsError):  # another tree of the job shares it
                 create(root, path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
-        case Act.REWIND:
-            saved = _unused(path, f".cw-tail-{tag}", root)
-            with _regular(root, record.path, record, decision.inode) as file:
+        case FileAction.REWIND:
+            saved = _unused_path(path, f".cw-tail-{tag}", root)
+            with _hold_regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
                 with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as cut:
                     cut.truncate(record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
-        case Act.REWRITE:
+        case FileAction.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
             saved = path.with_name(backup_name(path, tag, root))
             _create_as_it_was(root, path, record, fill, aside=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
-        case Act.REDIRECT:
+        case FileAction.REDIRECT:
             create(root, path, record, fill)
             yield f"redirected {record.path} to {path}"
     if decision.unproven:
@@ -124,10 +135,10 @@ def _change(decision: Decision, path: Path, pour: PourFile, tag: str, root: Root
 
 def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
     """The name that a file would get if :func:`apply` rewrote it now."""
-    return _unused(Path(path), f".cw-{tag}", root).name
+    return _unused_path(Path(path), f".cw-{tag}", root).name
 
 
-def _unused(beside: Path, suffix: str, root: Root) -> Path:
+def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
     """Add a suffix to the name, plus a number if that exists, so that no backup is overwritten."""
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number, found = 1, path
@@ -138,21 +149,21 @@ def _unused(beside: Path, suffix: str, root: Root) -> Path:
 
 
 @contextmanager
-def _regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[Held]:
+def _hold_regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[PathHandle]:
     """Hold a file of the record's owner; with `inode`, exactly the one that the decision covers."""
-    with hold(path, root) as file:
+    with open_path(path, root) as file:
         now = file.stat
-        if not stat.S_ISREG(now.st_mode) or foreign(record, now) or inode not in (0, now.st_ino):
+        if not stat.S_ISREG(now.st_mode) or why_wrong_owner(record, now) or inode not in (0, now.st_ino):
             raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
         yield file
 
 
-def _copy_head(root: Root, source: str, record: FileRecord, target: int) -> None:
-    with _regular(root, source, record) as file:
+def _copy_prefix(root: Root, source: str, record: FileRecord, target: int) -> None:
+    with _hold_regular(root, source, record) as file:
         _copy(file, 0, record.size, target)
 
 
-def _copy(file: Held, start: int, end: int, target: int) -> None:
+def _copy(file: PathHandle, start: int, end: int, target: int) -> None:
     with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
         while start < end:
             if not (count := os.sendfile(target, source.fileno(), start, end - start)):
@@ -164,7 +175,9 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, a
     try:
         create(root, path, record, fill, aside)
     except FileExistsError:
-        with _regular(root, str(path), record) as file:  # another tree of the job may have made it just now
+        with _hold_regular(
+            root, str(path), record
+        ) as file:  # another tree of the job may have made it just now
             if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
                 raise
 
@@ -174,7 +187,7 @@ def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str =
 
     :param aside: the name for the file that is there now; without one, FileExistsError.
     """
-    with hold(path.parent, root, make=0o755) as folder:
+    with open_path(path.parent, root, make=0o755) as folder:
         draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
         try:
             fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -15,24 +15,24 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision
-from cw_snapshot.snapshot.files.take.required_paths import Need, Place
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
 from cw_snapshot.snapshot.kernel.access.credentials import set_owner_and_mode
-from cw_snapshot.snapshot.kernel.access.roots import Root, viewer
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look, resolve
+from cw_snapshot.snapshot.kernel.access.roots import Root, pid_inside
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, resolve, stat_path
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
 
 _SUN_PATH = 108
 """unix(7)."""
 _KINDS = {
-    Need.FOLDER: (stat.S_ISDIR, "directory"),
-    Need.ABOVE: (stat.S_ISDIR, "directory"),
-    Need.FIFO: (stat.S_ISFIFO, "FIFO"),
-    Need.SOCKET: (stat.S_ISSOCK, "socket"),
+    PathKind.FOLDER: (stat.S_ISDIR, "directory"),
+    PathKind.ABOVE: (stat.S_ISDIR, "directory"),
+    PathKind.FIFO: (stat.S_ISFIFO, "FIFO"),
+    PathKind.SOCKET: (stat.S_ISSOCK, "socket"),
 }
 
 
-def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, str]:
+def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tuple[FileAction, str]:
     """What to do about a place, and why.
 
     :param mode: the mode of what is there now; None if nothing is.
@@ -40,63 +40,68 @@ def decide(place: Place, mode: int | None, *, busy: bool = False) -> tuple[Act, 
     """
     is_right, kind = _KINDS[place.need]
     if mode is None:
-        if place.need is Need.SOCKET:
-            return Act.USE, ""
+        if place.need is PathKind.SOCKET:
+            return FileAction.USE, ""
         if place.volatile and place.made:
-            return Act.CREATE, f"it is gone{_lost(place)}"
-        return Act.REFUSE, f"the {kind} does not exist{_lost(place)}"
+            return FileAction.CREATE, f"it is gone{_lost_entries_text(place)}"
+        return FileAction.REFUSE, f"the {kind} does not exist{_lost_entries_text(place)}"
     if not is_right(mode):
-        return Act.REFUSE, f"it is not a {kind} now"
+        return FileAction.REFUSE, f"it is not a {kind} now"
     if busy:
-        return Act.REFUSE, "a process outside this job listens there; kill it"
-    return Act.USE, ""
+        return FileAction.REFUSE, "a process outside this job listens there; kill it"
+    return FileAction.USE, ""
 
 
-def _lost(place: Place) -> str:
+def _lost_entries_text(place: RequiredPath) -> str:
     return f", and {place.entries} file(s) that it had are not in the snapshot" if place.entries else ""
 
 
-def decide_all(places: Iterable[Place], root: Root = ROOT, owner: int = 0) -> list[Decision]:
+def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0) -> list[FileDecision]:
     """Decide about every place; nothing is changed.
 
     :param owner: the job's. An earlier restore may have made another user's place in that name.
     """
-    listeners = unix_listeners(viewer(root))
+    listeners = unix_listeners(pid_inside(root))
     decisions = []
     for place in places:
         try:
-            now = look(place.path, root)
+            now = stat_path(place.path, root)
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
             if place.mode and now.st_uid not in (0, place.uid, owner):
-                act, why = Act.REFUSE, f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
+                act, why = (
+                    FileAction.REFUSE,
+                    f"it belongs to uid {now.st_uid}, and belonged to uid {place.uid}",
+                )
         except FileNotFoundError:
             act, why = decide(place, None)
         except OSError as error:
-            act, why = Act.REFUSE, f"it can't be opened: {error.strerror}"
-        decisions.append(Decision(_as_file(place), act, why))
+            act, why = FileAction.REFUSE, f"it can't be opened: {error.strerror}"
+        decisions.append(FileDecision(_as_file(place), act, why))
     return decisions
 
 
-def _as_file(place: Place) -> FileRecord:
+def _as_file(place: RequiredPath) -> FileRecord:
     """Places are reported and refused together with the files."""
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
 
 
-def make(places: Sequence[Place], decisions: Sequence[Decision], notes: list[str], root: Root = ROOT) -> None:
+def create_missing(
+    places: Sequence[RequiredPath], decisions: Sequence[FileDecision], notes: list[str], root: Root = ROOT
+) -> None:
     """Create the places as decided, with their owner and mode.
 
     :param notes: receives a line for each place immediately, because the next one may fail.
     """
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
-        if (decision := decided.get(place.path)) and decision.act is Act.CREATE:
+        if (decision := decided.get(place.path)) and decision.act is FileAction.CREATE:
             path = Path(place.path)
-            with hold(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
-                _make_one(place, parent.fd, path.name)
+            with open_path(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
+                _create_one(place, parent.fd, path.name)
                 notes.append(f"made {place.path} again; {decision.why}")
 
 
-def forget_modes(folder: Path) -> None:
+def clear_modes(folder: Path) -> None:
     """Make criu accept folders and FIFOs with any mode. It would refuse a changed mode (criu/files-reg.c,
     open_path), such as that of `/` on another machine, although nothing depends on it.
 
@@ -127,8 +132,8 @@ def resolve_socket_names(folder: Path, root: Root) -> None:
     images.store(path, entries)
 
 
-def _make_one(place: Place, parent: int, name: str) -> None:
-    if place.need is Need.FIFO:
+def _create_one(place: RequiredPath, parent: int, name: str) -> None:
+    if place.need is PathKind.FIFO:
         os.mkfifo(name, 0o600, dir_fd=parent)
         flags = os.O_RDWR | os.O_NONBLOCK
     else:

@@ -15,7 +15,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _DATED = r"\.\.\d{4}(?:_\d\d){5}\.\d+"
 _PATH = re.compile(rf"(.*?)/{_DATED}(/.*|)", re.ASCII)
@@ -27,7 +27,7 @@ def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
     for path in paths:
         if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only
             volume, rest = match.groups()
-            with suppress(OSError), hold(volume, root) as folder:
+            with suppress(OSError), open_path(volume, root) as folder:
                 if re.fullmatch(_DATED, now := os.readlink("..data", dir_fd=folder.fd), re.ASCII):
                     found[path] = f"{volume}/{now}{rest}"
     return found

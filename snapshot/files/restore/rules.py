@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from cw_snapshot.snapshot.files.kinds import Kind
+from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
 
 _PERMISSIONS = 0o7777
@@ -40,7 +40,7 @@ class FilePolicy(Enum):
     """Give the job a copy, as of the snapshot, in another folder."""
 
 
-class Act(Enum):
+class FileAction(Enum):
     """What is done to a file and to its entry in the images."""
 
     USE = "use"
@@ -59,12 +59,12 @@ class Act(Enum):
     REFUSE = "refuse"
 
 
-_DRAFTS = (Kind.DRAFT, Kind.IN_DRAFT_FOLDER)
+_TEMPORARY_KINDS = (FileKind.DRAFT, FileKind.IN_DRAFT_FOLDER)
 _OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
 
 
 @dataclass(frozen=True, slots=True)
-class FileNow:
+class CurrentFile:
     """A file as it is found at restore."""
 
     exists: bool
@@ -97,11 +97,11 @@ class FileNow:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class FileDecision:
     """What happens to one file and why."""
 
     record: FileRecord
-    act: Act
+    act: FileAction
     why: str = ""
     unproven: bool = False
     """The bytes before the snapshot's end could not be compared."""
@@ -113,8 +113,8 @@ class Decision:
     @property
     def creates(self) -> bool:
         """Whether root makes a file with the record's owner and mode."""
-        new = (Act.CREATE, Act.CREATE_EMPTY, Act.REWRITE, Act.REDIRECT)
-        return self.act in new or (self.act is Act.KEEP and not self.inode)
+        new = (FileAction.CREATE, FileAction.CREATE_EMPTY, FileAction.REWRITE, FileAction.REDIRECT)
+        return self.act in new or (self.act is FileAction.KEEP and not self.inode)
 
     def to_json(self) -> dict[str, Any]:
         record = self.record
@@ -122,38 +122,40 @@ class Decision:
         return {"path": record.path, "act": self.act.value, "why": self.why, **(made if self.creates else {})}
 
 
-def decide(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind = Kind.PLAIN) -> Decision:
+def decide(
+    record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind = FileKind.PLAIN
+) -> FileDecision:
     """Decide about one file by its leading record."""
     if now.obstacle or now.other_kind:
-        return Decision(record, Act.REFUSE, now.obstacle or f"it is {now.other_kind} now")
-    if kind is Kind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
-        return Decision(record, Act.APPEND) if now.exists else _begin_anew(record)
-    if record.our_launcher and record.carried and (not now.exists or _difference(record, now)):
-        return Decision(record, Act.REDIRECT, "another version of cw-snapshot is installed")
+        return FileDecision(record, FileAction.REFUSE, now.obstacle or f"it is {now.other_kind} now")
+    if kind is FileKind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
+        return FileDecision(record, FileAction.APPEND) if now.exists else _start_empty(record)
+    if record.is_own_binary and record.carried and (not now.exists or _difference(record, now)):
+        return FileDecision(record, FileAction.REDIRECT, "another version of cw-snapshot is installed")
     if record.writable and policy is FilePolicy.REDIRECT:
-        return _redirect(record, now, kind)
+        return _decide_redirect(record, now, kind)
     if not now.exists:
-        return _missing(record, now, policy, kind)
-    if record.writable and record.append and kind in (Kind.PLAIN, Kind.LOG):
-        why = "" if kind is Kind.LOG else _other_mode(record, now)
-        return Decision(record, Act.REFUSE if why else Act.APPEND, why)
+        return _decide_missing(record, now, policy, kind)
+    if record.writable and record.append and kind in (FileKind.PLAIN, FileKind.LOG):
+        why = "" if kind is FileKind.LOG else _mode_difference(record, now)
+        return FileDecision(record, FileAction.REFUSE if why else FileAction.APPEND, why)
     if not (why := _difference(record, now)):
-        return Decision(record, Act.USE)
+        return FileDecision(record, FileAction.USE)
     if not record.writable:
-        return Decision(record, Act.REFUSE, why)
-    return _changed(record, now, policy, kind, why)
+        return FileDecision(record, FileAction.REFUSE, why)
+    return _decide_changed(record, now, policy, kind, why)
 
 
-def _other_mode(record: FileRecord, now: FileNow) -> str:
+def _mode_difference(record: FileRecord, now: CurrentFile) -> str:
     """criu checks the mode of every file."""
     if record.mode & _PERMISSIONS == now.mode & _PERMISSIONS:
         return ""
     return f"its mode is {now.mode & _PERMISSIONS:o}, it was {record.mode & _PERMISSIONS:o}"
 
 
-def _difference(record: FileRecord, now: FileNow) -> str:
+def _difference(record: FileRecord, now: CurrentFile) -> str:
     """How a file differs from the one in the snapshot; empty if it can stand in for it."""
-    if why := _other_mode(record, now):
+    if why := _mode_difference(record, now):
         return why
     if now.size > record.size:
         return f"it grew from {record.size} to {now.size} bytes"
@@ -164,15 +166,17 @@ def _difference(record: FileRecord, now: FileNow) -> str:
         if not now.build_id:
             return f"no build-id can be read from it, and it had one ({record.build_id})"
         return "" if now.build_id == record.build_id else f"it is another build ({now.build_id})"
-    if now.same_prefix or (now.same_prefix is None and now.mtime_ns == record.mtime_ns and record.times_tell):
+    if now.same_prefix or (
+        now.same_prefix is None and now.mtime_ns == record.mtime_ns and record.mtime_is_reliable
+    ):
         return ""
     if now.same_prefix is None:
-        return _unknown(record)
+        return _why_unknown(record)
     return "its content has changed"
 
 
-def _unknown(record: FileRecord) -> str:
-    if not record.times_tell and record.mapped:
+def _why_unknown(record: FileRecord) -> str:
+    if not record.mtime_is_reliable and record.mapped:
         return "stores through its mapping leave no trace in its time, and its content then is not known"
     if not record.sampled:
         return "it was replaced or written to since, and its content at the snapshot is not known"
@@ -183,85 +187,101 @@ def _unknown(record: FileRecord) -> str:
     )
 
 
-def _begin_anew(record: FileRecord) -> Decision:
-    return Decision(record, Act.CREATE_EMPTY if record.append else Act.KEEP, "it is gone")
+def _start_empty(record: FileRecord) -> FileDecision:
+    return FileDecision(record, FileAction.CREATE_EMPTY if record.append else FileAction.KEEP, "it is gone")
 
 
-def _missing(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind) -> Decision:
-    if kind is Kind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
+def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
+    if kind is FileKind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
         if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
-            return Decision(record, Act.REFUSE, "it does not exist")
-        return _begin_anew(record)
+            return FileDecision(record, FileAction.REFUSE, "it does not exist")
+        return _start_empty(record)
     if now.folder_gone:
-        return Decision(record, Act.REFUSE, "it does not exist, and neither does its folder")
-    other_folder = now.folder_newer and not (kind is Kind.LOG or record.append or is_volatile(record.path))
-    if kind is Kind.IN_DRAFT_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
-        return Decision(record, Act.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
+        return FileDecision(record, FileAction.REFUSE, "it does not exist, and neither does its folder")
+    other_folder = now.folder_newer and not (
+        kind is FileKind.LOG or record.append or is_volatile(record.path)
+    )
+    if kind is FileKind.IN_DRAFT_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
+        return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:
-        return Decision(record, Act.CREATE, "it is gone")
-    if now.renamed_to and kind in (Kind.PLAIN, Kind.DRAFT):
+        return FileDecision(record, FileAction.CREATE, "it is gone")
+    if now.renamed_to and kind in (FileKind.PLAIN, FileKind.DRAFT):
         why = f"it was renamed to {now.renamed_to}, which stays as it is"
-        return Decision(record, Act.CREATE, why, source=now.renamed_to)
-    if policy is FilePolicy.KEEP and kind is Kind.PLAIN and record.writable and not record.mapped:
-        return _begin_anew(record)
-    return Decision(record, Act.REFUSE, "it does not exist")
+        return FileDecision(record, FileAction.CREATE, why, source=now.renamed_to)
+    if policy is FilePolicy.KEEP and kind is FileKind.PLAIN and record.writable and not record.mapped:
+        return _start_empty(record)
+    return FileDecision(record, FileAction.REFUSE, "it does not exist")
 
 
-def _changed(record: FileRecord, now: FileNow, policy: FilePolicy, kind: Kind, why: str) -> Decision:
-    if kind is Kind.LOCK_TABLE and record.carried:
+def _decide_changed(
+    record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind, why: str
+) -> FileDecision:
+    if kind is FileKind.LOCK_TABLE and record.carried:
         if now.in_use:  # a new file would hide these readers from writers, and the old one lacks the job's
-            return Decision(record, Act.REFUSE, f"{why}; other processes use the database: wait for them")
-        return Decision(record, Act.REWRITE, f"{why}; it only lists the readers of a database")
-    if policy is FilePolicy.KEEP and kind not in (Kind.DATABASE, Kind.LOCK_TABLE, *_DRAFTS):
-        return Decision(record, Act.KEEP, why)
-    if kind is Kind.IDLE_SQLITE:
-        return Decision(record, Act.REFUSE, f"{why}; it is a SQLite database, and no transaction was open")
-    if kind in (Kind.DATABASE, Kind.LOCK_TABLE):
+            return FileDecision(
+                record, FileAction.REFUSE, f"{why}; other processes use the database: wait for them"
+            )
+        return FileDecision(record, FileAction.REWRITE, f"{why}; it only lists the readers of a database")
+    if policy is FilePolicy.KEEP and kind not in (FileKind.DATABASE, FileKind.LOCK_TABLE, *_TEMPORARY_KINDS):
+        return FileDecision(record, FileAction.KEEP, why)
+    if kind is FileKind.IDLE_SQLITE:
+        return FileDecision(
+            record, FileAction.REFUSE, f"{why}; it is a SQLite database, and no transaction was open"
+        )
+    if kind in (FileKind.DATABASE, FileKind.LOCK_TABLE):
         why += "; it belongs to a database, which no longer fits the job's memory: restart the job"
-        return Decision(record, Act.REFUSE, f"{why}, and take it with --stop next time")
-    rewound = _rewind(record, now, kind, why)
-    if policy is FilePolicy.REFUSE and rewound.act is not Act.REFUSE:
-        return Decision(record, Act.REFUSE, why)
+        return FileDecision(record, FileAction.REFUSE, f"{why}, and take it with --stop next time")
+    rewound = _decide_rewind(record, now, kind, why)
+    if policy is FilePolicy.REFUSE and rewound.act is not FileAction.REFUSE:
+        return FileDecision(record, FileAction.REFUSE, why)
     return rewound
 
 
-def _rewind(record: FileRecord, now: FileNow, kind: Kind, why: str) -> Decision:
-    if kind is Kind.IN_DRAFT_FOLDER and (now.folder_newer or now.inode != record.ino or not now.same_prefix):
-        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
-    sure = now.same_prefix or not (record.carried or kind in _DRAFTS)
+def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: str) -> FileDecision:
+    if kind is FileKind.IN_DRAFT_FOLDER and (
+        now.folder_newer or now.inode != record.ino or not now.same_prefix
+    ):
+        return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
+    sure = now.same_prefix or not (record.carried or kind in _TEMPORARY_KINDS)
     # Truncating a mapped file would affect other processes' mappings.
     if _only_grew(record, now, kind) and sure and not (record.carried and record.mapped):
-        return Decision(record, Act.REWIND, why, unproven=now.same_prefix is None)
-    if kind is Kind.LOG:  # rotated
-        return Decision(record, Act.KEEP, why)
+        return FileDecision(record, FileAction.REWIND, why, unproven=now.same_prefix is None)
+    if kind is FileKind.LOG:  # rotated
+        return FileDecision(record, FileAction.KEEP, why)
     if now.folder_newer and not record.path.startswith("/dev/shm/"):
-        return Decision(record, Act.REFUSE, f"{why}; {_OTHER_FOLDER}")
+        return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
     if record.carried:
-        return Decision(record, Act.REWRITE, why)
-    return Decision(record, Act.REFUSE, f"{why}; {_no_copy(record, now)}")
+        return FileDecision(record, FileAction.REWRITE, why)
+    return FileDecision(record, FileAction.REFUSE, f"{why}; {_why_no_copy(record, now)}")
 
 
-def _no_copy(record: FileRecord, now: FileNow) -> str:
+def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
     lack = "the snapshot has no copy of what was overwritten"
     if now.exists and now.same_prefix is None and now.size >= record.size:
         lack = f"the job may have overwritten some of its first {record.size} bytes, which were not carried"
     return f"{lack}: restore another snapshot, and raise the setting `carry_size` for later takes"
 
 
-def _only_grew(record: FileRecord, now: FileNow, kind: Kind) -> bool:
+def _only_grew(record: FileRecord, now: CurrentFile, kind: FileKind) -> bool:
     """Whether the file still begins with its bytes of the snapshot. Without proof, that is assumed only of
     logs and of files that are open for nothing but writing at their end."""
     if not now.exists or now.size < record.size:
         return False
     if now.same_prefix is not None:
         return now.same_prefix
-    untouched = record.times_tell and (now.mtime_ns, now.size) == (record.mtime_ns, record.size)
-    return untouched or kind is Kind.LOG or not record.in_place
+    untouched = record.mtime_is_reliable and (now.mtime_ns, now.size) == (record.mtime_ns, record.size)
+    return untouched or kind is FileKind.LOG or not record.in_place
 
 
-def _redirect(record: FileRecord, now: FileNow, kind: Kind) -> Decision:
-    if kind is Kind.DATABASE and now.exists and (why := _difference(record, now)):
-        return _changed(record, now, FilePolicy.REFUSE, kind, why)  # the job opens its other files by name
+def _decide_redirect(record: FileRecord, now: CurrentFile, kind: FileKind) -> FileDecision:
+    if kind is FileKind.DATABASE and now.exists and (why := _difference(record, now)):
+        return _decide_changed(
+            record, now, FilePolicy.REFUSE, kind, why
+        )  # the job opens its other files by name
     if record.carried or _only_grew(record, now, kind):
-        return Decision(record, Act.REDIRECT, unproven=now.same_prefix is None and not record.carried)
-    return Decision(record, Act.REFUSE, f"it can't be copied as it was; {_no_copy(record, now)}")
+        return FileDecision(
+            record, FileAction.REDIRECT, unproven=now.same_prefix is None and not record.carried
+        )
+    return FileDecision(
+        record, FileAction.REFUSE, f"it can't be copied as it was; {_why_no_copy(record, now)}"
+    )

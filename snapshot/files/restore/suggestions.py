@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from cw_snapshot.snapshot.files.kinds import Kind
-from cw_snapshot.snapshot.files.restore.rules import Act, Decision, FilePolicy
+from cw_snapshot.snapshot.files.kinds import FileKind
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
 
 _OPTIONS = {
     FilePolicy.REWIND: "`--files rewind`",
@@ -14,24 +14,24 @@ _OPTIONS = {
     FilePolicy.REDIRECT: "as root, `restore --files redirect DIR`",
 }
 _EFFECTS = {
-    Act.REWIND: "cuts it back and saves the tail beside it",
-    Act.REWRITE: "puts the snapshot's copy there and saves this one beside it",
-    Act.CREATE: "recreates it",
-    Act.CREATE_EMPTY: "begins it empty",
-    Act.REDIRECT: "gives the job a copy as of the snapshot",
-    Act.KEEP: "leaves it as it is, though it no longer fits the job's memory",
+    FileAction.REWIND: "cuts it back and saves the tail beside it",
+    FileAction.REWRITE: "puts the snapshot's copy there and saves this one beside it",
+    FileAction.CREATE: "recreates it",
+    FileAction.CREATE_EMPTY: "begins it empty",
+    FileAction.REDIRECT: "gives the job a copy as of the snapshot",
+    FileAction.KEEP: "leaves it as it is, though it no longer fits the job's memory",
 }
 _KEPT = {
-    Kind.LOG: "continues this log at its end",
-    Kind.IDLE_SQLITE: "continues on it as it is, and the job repeats its later transactions",
+    FileKind.LOG: "continues this log at its end",
+    FileKind.IDLE_SQLITE: "continues on it as it is, and the job repeats its later transactions",
 }
-_USED_BY_NAME = (Kind.DRAFT, Kind.IN_DRAFT_FOLDER, Kind.DATABASE, Kind.IDLE_SQLITE)
+_USED_BY_NAME = (FileKind.DRAFT, FileKind.IN_DRAFT_FOLDER, FileKind.DATABASE, FileKind.IDLE_SQLITE)
 """The job renames such a file or opens others beside it, so a copy elsewhere is of no use."""
 
 
-def with_choices(
-    policy: FilePolicy, outcomes: Mapping[FilePolicy, Sequence[Decision]], kinds: Sequence[Kind]
-) -> list[Decision]:
+def with_suggestions(
+    policy: FilePolicy, outcomes: Mapping[FilePolicy, Sequence[FileDecision]], kinds: Sequence[FileKind]
+) -> list[FileDecision]:
     """The decisions under `policy`, in which each refusal names the choices that would work.
 
     One choice holds for all files. So it is named only if it accepts every file that any choice accepts.
@@ -39,17 +39,19 @@ def with_choices(
     :param outcomes: under each policy, the decision about each file, in the order of `kinds`.
     """
     usable = [p for p in outcomes if p is not FilePolicy.REDIRECT or set(kinds).isdisjoint(_USED_BY_NAME)]
-    accepted = {p: {at for at, d in enumerate(outcomes[p]) if d.act is not Act.REFUSE} for p in usable}
+    accepted = {p: {at for at, d in enumerate(outcomes[p]) if d.act is not FileAction.REFUSE} for p in usable}
     wanted = set[int]().union(*accepted.values())
     working = [p for p in _OPTIONS if accepted.get(p) == wanted]
     decisions = list(outcomes[policy])
-    for at in (at for at in wanted if decisions[at].act is Act.REFUSE):
+    for at in (at for at in wanted if decisions[at].act is FileAction.REFUSE):
         told = [f"{_OPTIONS[p]} {_effect(outcomes[p][at], kinds[at])}" for p in working]
         decisions[at] = replace(decisions[at], why="; ".join([decisions[at].why, *told]))
     return decisions
 
 
-def _effect(decision: Decision, kind: Kind) -> str:
-    if decision.act is not Act.KEEP:
+def _effect(decision: FileDecision, kind: FileKind) -> str:
+    if decision.act is not FileAction.KEEP:
         return _EFFECTS.get(decision.act, "accepts it")
-    return _EFFECTS[Act.CREATE_EMPTY] if decision.creates else _KEPT.get(kind, _EFFECTS[Act.KEEP])
+    return (
+        _EFFECTS[FileAction.CREATE_EMPTY] if decision.creates else _KEPT.get(kind, _EFFECTS[FileAction.KEEP])
+    )

@@ -34,16 +34,16 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import O_ACCMODE
-from cw_snapshot.snapshot.files.records import absolute, under
+from cw_snapshot.snapshot.files.records import absolute, path_under
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
-from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, hold, look_at_name
-from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, Mapping, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path, open_path
+from cw_snapshot.snapshot.kernel.procfs import PROC, Mapping, OpenDescriptor, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
-NOTES = "links"
+LINKS_FILE = "links"
 _DELETED = " (deleted)"
 _LINKED, _GHOST = 0, 1
 """criu/images/remap-file-path.proto."""
@@ -51,10 +51,10 @@ _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
 """criu/files-reg.c, is_sillyrename_name."""
 _FIRST_COPY = 1 << 16
 """criu counts its own ghosts from 1."""
-_MEMORY_PARTS = 4
+_MEMORY_DIVISOR = 4
 """A copy may use at most the available memory divided by this."""
 
-Identity = tuple[int, int]
+InodeId = tuple[int, int]
 """Device and inode."""
 
 
@@ -73,7 +73,7 @@ class NamelessFileError(CwError):
 class LinkedFile:
     """A file that a process has open or mapped by a deleted name, and that has another one."""
 
-    identity: Identity
+    identity: InodeId
     deleted: str
     """The name, absolute as the process sees it."""
     where: str
@@ -88,14 +88,14 @@ class LinkedFile:
     """It has a descriptor, by which it would see others change it."""
 
 
-def find(pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
+def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
     """Find a living process's linked files, each one once."""
     base = PROC / str(pid)
-    found: dict[Identity, LinkedFile] = {}
+    found: dict[InodeId, LinkedFile] = {}
 
     def look(name: str, where: str, path: Path, written: bool, read: bool) -> None:
         seen = path.stat()
-        if stat.S_ISREG(seen.st_mode) and seen.st_nlink and not _is_called(pid, name, seen):
+        if stat.S_ISREG(seen.st_mode) and seen.st_nlink and not _has_literal_name(pid, name, seen):
             identity = seen.st_dev, seen.st_ino
             one = LinkedFile(
                 identity,
@@ -128,24 +128,24 @@ def _is_deleted(name: str) -> bool:
     return name.startswith("/") and name.endswith(_DELETED)
 
 
-def _is_called(pid: int, name: str, seen: os.stat_result) -> bool:
+def _has_literal_name(pid: int, name: str, seen: os.stat_result) -> bool:
     """Whether the suffix is really part of the file's name."""
     try:
-        now = look_at_name(name, of_process(pid))
+        now = lstat_path(name, of_process(pid))
     except (OSError, ProcessGoneError):
         return False
     return (now.st_dev, now.st_ino) == (seen.st_dev, seen.st_ino)
 
 
-def other_name(root: Root, deleted: str, identity: Identity) -> str | None:
+def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
     """A name that a file has in the folder of its deleted one, absolute as the job sees it.
 
     :param root: our path to the job's file system root.
     """
     folder = str(Path(deleted).parent)
-    with suppress(OSError), hold(folder, root) as held, os.scandir(held.path) as entries:
+    with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as entries:
         for entry in entries:
-            if entry.inode() != identity[1] or not _fits_an_image(entry.name):
+            if entry.inode() != identity[1] or not _is_utf8(entry.name):
                 continue
             now = entry.stat(follow_symlinks=False)
             if (now.st_dev, now.st_ino) == identity:
@@ -160,7 +160,7 @@ def _other_name_for(pid: int, one: LinkedFile) -> str | None:
         return None
 
 
-def _fits_an_image(name: str) -> bool:
+def _is_utf8(name: str) -> bool:
     try:
         name.encode()
     except UnicodeEncodeError:  # os.fsdecode's stand-in for what is not UTF-8
@@ -169,7 +169,7 @@ def _fits_an_image(name: str) -> bool:
 
 
 def findings(
-    who: str, pid: int, descriptors: Sequence[Descriptor], mappings: Sequence[Mapping]
+    who: str, pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> Iterator[Finding]:
     """Findings about a process's linked files that a snapshot can't capture as they are."""
     for one in find(pid, descriptors, mappings):
@@ -195,14 +195,14 @@ def findings(
 
 
 def _can_be_copied(one: LinkedFile) -> bool:
-    return not one.written and one.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
+    return not one.written and one.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
 
 
 def _link_command(pid: int, one: LinkedFile) -> str:
     """A command that gives a file a name again. Both paths go through the process: the kernel links only
     within one mount."""
     root = PROC / str(pid) / "root"
-    target = under(root, one.deleted)
+    target = path_under(root, one.deleted)
     if exists(one.deleted, root):
         target = target.with_name(f"{target.name}.{one.identity[1]}")
     command = f"ln -L {one.path} {shlex.quote(str(target))}"
@@ -211,24 +211,24 @@ def _link_command(pid: int, one: LinkedFile) -> str:
     return f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
 
 
-def prepare(folder: Path, members: Iterable[Member]) -> None:
+def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     """Before the stop: find the names that a dump will need, and copy the files that have none.
 
     :param folder: where criu's images will be.
     """
-    found: dict[Identity, tuple[LinkedFile, int]] = {}
+    found: dict[InodeId, tuple[LinkedFile, int]] = {}
     for member in members:
         with suppress(ProcessGoneError):
             for one in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
                 before, _ = found.get(one.identity, (one, 0))
                 found[one.identity] = replace(before, written=before.written or one.written), member.pid
     number = _FIRST_COPY
-    with (folder / NOTES).open("w", encoding="utf-8") as notes:
+    with (folder / LINKS_FILE).open("w", encoding="utf-8") as notes:
         for identity, (one, pid) in found.items():
             device, inode = identity
             name = _other_name_for(pid, one)
             if name is not None:
-                notes.write(_named(identity, name, written=one.written))
+                notes.write(_named_line(identity, name, written=one.written))
             elif not one.written:
                 number += 1
                 with suppress(FileNotFoundError):  # the process has exited, or closed it
@@ -236,7 +236,7 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
                     notes.write(f"copied {device} {inode} {one.size} {one.mtime_ns} {number}\n")
 
 
-def _copy(folder: Path, number: int, file: Path, identity: Identity) -> None:
+def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
     """Make a ghost of exactly this inode: the job's user can point `file` at what only root may read."""
     fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
     try:
@@ -248,20 +248,20 @@ def _copy(folder: Path, number: int, file: Path, identity: Identity) -> None:
         os.close(fd)
 
 
-def _named(identity: Identity, name: str, *, written: bool) -> str:
+def _named_line(identity: InodeId, name: str, *, written: bool) -> str:
     device, inode = identity
     return f"named {device} {inode} {written:d} {json.dumps(name)}\n"
 
 
-class _Notes:
+class _LinksFile:
     """What :func:`prepare` and criu have recorded."""
 
     def __init__(self, folder: Path) -> None:
-        self.names: dict[Identity, str] = {}
+        self.names: dict[InodeId, str] = {}
         self.written: set[str] = set()
         self.copies: dict[tuple[int, ...], int] = {}
         self.links: dict[int, tuple[int, ...]] = {}
-        path = folder / NOTES
+        path = folder / LINKS_FILE
         for line in path.read_text(encoding="utf-8").split("\n") if path.exists() else []:
             kind, _, rest = line.partition(" ")
             if kind == "named":
@@ -280,7 +280,7 @@ class _Notes:
         return max(self.copies.values(), default=_FIRST_COPY) + 1
 
 
-def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Finding]:
+def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) -> list[Finding]:
     """Replace criu's links with the files' remaining names, while the job is stopped.
 
     :param folder: criu's images.
@@ -295,7 +295,7 @@ def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Findi
     linked = {entry.orig_id: entry for entry in remaps if entry.remap_type == _LINKED}
     if not linked:
         return []
-    notes = _Notes(folder)
+    notes = _LinksFile(folder)
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:
         if (remap := linked.get(file.id)) is None:
@@ -304,13 +304,13 @@ def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Findi
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
             if seen not in notes.copies:
-                notes.copies[seen] = _copy_now(folder, notes, root, deleted, (seen[0], seen[1]))
+                notes.copies[seen] = _copy_nfs_file(folder, notes, root, deleted, (seen[0], seen[1]))
             remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
         elif name := _name_of(notes, root, deleted, (seen[0], seen[1])):
             file.reg.name = name
         else:
             if seen not in notes.copies:
-                notes.copies[seen] = _copy_late(folder, notes, members, deleted, (seen[0], seen[1]))
+                notes.copies[seen] = _copy_in_pause(folder, notes, members, deleted, (seen[0], seen[1]))
             remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
     links = set(notes.links)
     images.store(folder / "files.img", [file for file in files if file.id not in links])
@@ -318,7 +318,9 @@ def mend(folder: Path, root: Root, members: Sequence[Member] = ()) -> list[Findi
     return []
 
 
-def _copy_late(folder: Path, notes: _Notes, members: Sequence[Member], file: str, identity: Identity) -> int:
+def _copy_in_pause(
+    folder: Path, notes: _LinksFile, members: Sequence[TreeProcess], file: str, identity: InodeId
+) -> int:
     linked = (one for m in members for one in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid)))
     held = [one for one in linked if one.identity == identity]
     if not held or not all(map(_can_be_copied, held)):
@@ -327,21 +329,21 @@ def _copy_late(folder: Path, notes: _Notes, members: Sequence[Member], file: str
     return number
 
 
-def _copy_now(folder: Path, notes: _Notes, root: Root, file: str, identity: Identity) -> int:
+def _copy_nfs_file(folder: Path, notes: _LinksFile, root: Root, file: str, identity: InodeId) -> int:
     number = notes.next_copy()
     try:
-        with hold(file, root) as held:
+        with open_path(file, root) as held:
             _copy(folder, number, held.path, identity)
     except OSError as error:  # root may be nobody there
         raise NamelessFileError(path=file, evidence=[str(error)]) from error
     return number
 
 
-def _name_of(notes: _Notes, root: Root, deleted: str, identity: Identity) -> str | None:
+def _name_of(notes: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
     name = notes.names.get(identity)
     if name is not None:
         with suppress(OSError):
-            now = look_at_name(name, root)
+            now = lstat_path(name, root)
             if (now.st_dev, now.st_ino) == identity:
                 return name
     if (name := other_name(root, deleted, identity)) is not None:
@@ -349,6 +351,6 @@ def _name_of(notes: _Notes, root: Root, deleted: str, identity: Identity) -> str
     return name
 
 
-def written(folder: Path) -> set[str]:
+def written_paths(folder: Path) -> set[str]:
     """The names that :func:`prepare` found for files which the job may change through a mapping."""
-    return _Notes(folder).written
+    return _LinksFile(folder).written

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, absolute
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, call_as
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
 
 _GHOST = 1
 """criu/images/remap-file-path.proto."""
@@ -58,13 +58,13 @@ def _write(path: Path, entry: Any, content: BinaryIO) -> None:
         shutil.copyfileobj(content, image)
 
 
-def head(folder: Path, number: int) -> Any:
+def read_header(folder: Path, number: int) -> Any:
     """The entry that has a ghost's owner and mode."""
     return images.head(_image(folder, number), "ghost_file", "ghost_file_entry")
 
 
-def replace_head(folder: Path, number: int, entry: Any) -> None:
-    """Change what :func:`head` returns."""
+def replace_header(folder: Path, number: int, entry: Any) -> None:
+    """Change what :func:`read_header` returns."""
     with (path := _image(folder, number)).open("rb") as old:
         old.seek(len(_MAGIC))
         old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
@@ -72,16 +72,16 @@ def replace_head(folder: Path, number: int, entry: Any) -> None:
         _write(path, entry, old)
 
 
-def numbers(folder: Path) -> dict[int, int]:
+def ghost_ids(folder: Path) -> dict[int, int]:
     """The ghosts of the images in `folder`, by the ids of their files."""
     path = folder / "remap-fpath.img"
     remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
     return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
 
 
-def names(folder: Path, root: Root = ROOT) -> list[Path]:
+def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
     """The names that the ghosts of the images in `folder` have while criu restores them."""
-    if not (remaps := numbers(folder)):
+    if not (remaps := ghost_ids(folder)):
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     paths = (
@@ -92,7 +92,7 @@ def names(folder: Path, root: Root = ROOT) -> list[Path]:
     return [nearest_folder(path, root) / path.name for path in paths]
 
 
-def set_apart(folder: Path, tree: int) -> None:
+def make_names_unique(folder: Path, tree: int) -> None:
     """Give the deleted files of one tree names of their own. criu revives a ghost under its old name, so
     trees that share a file system would collide there.
 
@@ -103,7 +103,7 @@ def set_apart(folder: Path, tree: int) -> None:
     suffix, entries = f".tree{tree}", images.load(folder / "files.img", "fdinfo", "file_entry")
     for reg in (e.reg for e in entries if e.id in deleted and stat.S_ISREG(e.reg.mode)):
         # A name that is not UTF-8 comes as bytes, and can't be written back.
-        if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_S_OWN):
+        if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             reg.name = reg.name.removesuffix(suffix) + suffix
     images.store(folder / "files.img", entries)
 
@@ -118,7 +118,7 @@ def nearest_folder(path: Path, root: Root) -> Path:
 
 def _is_folder(path: Path, root: Root) -> bool:
     try:
-        return stat.S_ISDIR(look(path, root).st_mode)
+        return stat.S_ISDIR(stat_path(path, root).st_mode)
     except OSError:
         return False
 
@@ -128,7 +128,7 @@ def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = 
 
     def each() -> None:
         for ghost in ghosts:
-            with suppress(OSError), hold(ghost.parent, root) as folder:  # usually absent
+            with suppress(OSError), open_path(ghost.parent, root) as folder:  # usually absent
                 os.unlink(ghost.name, dir_fd=folder.fd)
 
     call_as(who, each)

@@ -10,7 +10,7 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 # Warnings of criu/fsnotify.c (with the file's id) and criu/sk-inet.c (with the socket's inode).
 _EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
@@ -18,18 +18,24 @@ _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 """criu_cow_c/dump_fixes/tty_queues.c."""
 _IN_ONESHOT = 0x80000000
-_AGAIN = "if the job depends on that, take it at a moment when it has read them"
+_RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"
 
 _LOSSES = {
-    "inotify-unread": ("unread inotify events are not in the snapshot: a restored job misses them", _AGAIN),
-    "udp-unread": ("unread UDP datagrams are not in the snapshot: a restored job misses them", _AGAIN),
-    "terminal-unread": ("unread terminal bytes are not in the snapshot: a restored job misses them", _AGAIN),
+    "inotify-unread": (
+        "unread inotify events are not in the snapshot: a restored job misses them",
+        _RETRY_FIX,
+    ),
+    "udp-unread": ("unread UDP datagrams are not in the snapshot: a restored job misses them", _RETRY_FIX),
+    "terminal-unread": (
+        "unread terminal bytes are not in the snapshot: a restored job misses them",
+        _RETRY_FIX,
+    ),
     "inotify-oneshot": ("after a restore, a watch with IN_ONESHOT reports every event, not just one", ""),
     "eventfd-count": ("a restore keeps only the low 32 bits of an eventfd's count", ""),
 }
 
 
-def findings(one: ProcessFacts) -> Iterator[Finding]:
+def findings(one: ProcessInfo) -> Iterator[Finding]:
     """Before the take: report state that any take would lose. Linux shows EFD_SEMAPHORE since 6.5."""
     for d in one.descriptors:
         if d.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(one.member.pid, d.fd):
@@ -42,7 +48,7 @@ def findings(one: ProcessFacts) -> Iterator[Finding]:
             )
 
 
-def of_dump(folder: Path) -> list[Finding]:
+def findings_after_dump(folder: Path) -> list[Finding]:
     """After the pause: report what was lost at the instant of the stop, from criu's images and log in
     `folder`."""
     log = (folder / "dump.log").read_text(errors="replace")

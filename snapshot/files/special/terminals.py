@@ -13,17 +13,17 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
-_REACH = 32
+_MAX_INDEX_GAP = 32
 """criu gets a terminal's number by opening new ones until it comes up, and only if it is less than this far
 above the lowest free one (criu/tty.c, __pty_open_ptmx_index)."""
 
 
-def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Refusals about terminals that a restore could not recreate."""
     own = {
         f"/dev/pts/{number}"
@@ -34,7 +34,7 @@ def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
     }
     for one in facts:
         used = {d.target for d in one.descriptors if d.target.startswith(("/dev/pts/", "/dev/tty"))}
-        if "/dev/tty" in used and _controlling(one.member.pid) in own:
+        if "/dev/tty" in used and _controlling_terminal(one.member.pid) in own:
             used.remove("/dev/tty")
             yield Finding(  # criu/tty.c, tty_verify_ctty
                 "terminal",
@@ -55,17 +55,17 @@ def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 else "start it with `cw-snapshot run`, or with `setsid` and its output in files; start a "
                 "container without a terminal (-t, `tty: true`)",
             )
-    if len(own) > _REACH:
+    if len(own) > _MAX_INDEX_GAP:
         yield Finding(
             "too-many-terminals",
             Severity.REFUSAL,
-            f"criu can restore {_REACH} pseudo-terminals",
+            f"criu can restore {_MAX_INDEX_GAP} pseudo-terminals",
             f"{len(own)} in the tree of {facts[0].who}",
             "close some before the take",
         )
 
 
-def _controlling(pid: int) -> str:
+def _controlling_terminal(pid: int) -> str:
     with suppress(procfs.ProcessGoneError):
         device = procfs.read_stat(pid).terminal
         if os.major(device) == _SLAVE_MAJOR:
@@ -76,7 +76,7 @@ def _controlling(pid: int) -> str:
 def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
     """Choose new numbers for the terminals in `own` that criu could not get while `taken` are in use."""
     lowest = next(number for number in count() if number not in taken)
-    free = {number for number in range(lowest, lowest + _REACH) if number not in taken}
+    free = {number for number in range(lowest, lowest + _MAX_INDEX_GAP) if number not in taken}
     # Start at the top: a terminal opened meanwhile gets the lowest number.
     return dict(zip(sorted(set(own) - free), sorted(free - set(own), reverse=True), strict=False))
 
@@ -93,7 +93,7 @@ def renumber(folder: Path, root: Root = ROOT) -> list[str]:
     ptys = [end for end in ends if end.HasField("pty")]
     own = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
     taken: set[int] = set()
-    with suppress(OSError), hold("/dev/pts", root) as terminals:
+    with suppress(OSError), open_path("/dev/pts", root) as terminals:
         taken = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
     moved = new_numbers(own, taken)
     if not moved:

@@ -12,17 +12,17 @@ from cw_snapshot.snapshot.findings import Finding
 _ABSOLUTE, _CANCEL_ON_SET = 1, 2
 
 
-def mend(folder: Path) -> list[Finding]:
+def patch_images(folder: Path) -> list[Finding]:
     """Make every timerfd restore as it was. Correct images are left unchanged."""
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
-    mended = [mend_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
+    mended = [patch_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
     if any(mended):
         images.store(path, entries)
     return []
 
 
-def mend_timer(timer: Any) -> bool:
+def patch_timer(timer: Any) -> bool:
     """Repair one `timerfd_entry` and return whether it was wrong.
 
     A periodic timer that has expired and was not read looks disarmed: criu would restore it that way, and it

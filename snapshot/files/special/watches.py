@@ -28,10 +28,10 @@ from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user, of_process
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, hold, look
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
-from cw_snapshot.snapshot.kernel.procfs import PROC, Descriptor, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.procfs import PROC, OpenDescriptor, ProcessGoneError
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 _LIBC = ctypes.CDLL(None)
 _WATCH = re.compile(
@@ -40,15 +40,15 @@ _WATCH = re.compile(
     re.MULTILINE,
 )
 _MINOR_BITS = 20
-STAND_IN = "/dev/shm/.cw-watched-"
+SUBSTITUTE_PREFIX = "/dev/shm/.cw-watched-"
 _IRMAP_CACHE_MAGIC = 0x57004059
 """criu/include/magic.h."""
-_SEARCHED = 100_000
+_MAX_SEARCHED = 100_000
 """How many names the search checks below one folder before it stops."""
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class InotifyWatch:
     """A watched file."""
 
     device: int
@@ -62,10 +62,12 @@ class Watch:
         return os.makedev(*divmod(self.device, 1 << _MINOR_BITS))
 
 
-def parse(fdinfo: str) -> list[Watch]:
+def parse(fdinfo: str) -> list[InotifyWatch]:
     """The watches in the fdinfo of an inotify descriptor."""
     return [
-        Watch(int(device, 16), int(inode, 16), _handle(int(kind, 16), bytes.fromhex(data)) if data else b"")
+        InotifyWatch(
+            int(device, 16), int(inode, 16), _handle(int(kind, 16), bytes.fromhex(data)) if data else b""
+        )
         for inode, device, kind, data in _WATCH.findall(fdinfo)
     ]
 
@@ -74,12 +76,12 @@ def _handle(kind: int, data: bytes) -> bytes:
     return struct.pack("=II", len(data), kind) + data
 
 
-def _watches(pid: int, descriptors: Sequence[Descriptor]) -> dict[Watch, int]:
+def _watches(pid: int, descriptors: Sequence[OpenDescriptor]) -> dict[InotifyWatch, int]:
     fds = [d.fd for d in descriptors if d.target == "anon_inode:inotify"]
     return {watch: fd for fd in fds for watch in parse(procfs.fdinfo(pid, fd))}
 
 
-class _View:
+class _MountView:
     """The file systems as one process sees them."""
 
     def __init__(self, pid: int) -> None:
@@ -87,13 +89,13 @@ class _View:
         self._root = of_process(pid)
         self._mounts = procfs.mount_points(pid)
 
-    def mounts_of(self, watch: Watch) -> list[str]:
+    def mounts_of(self, watch: InotifyWatch) -> list[str]:
         return self._mounts.get(watch.st_dev, [])
 
-    def path_by_handle(self, watch: Watch) -> str:
+    def path_by_handle(self, watch: InotifyWatch) -> str:
         """The path that criu will find by itself; empty if the handle can't be opened."""
         for point in self.mounts_of(watch) if watch.handle else ():
-            with suppress(OSError), hold(point, self._root) as top:
+            with suppress(OSError), open_path(point, self._root) as top:
                 mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
                 fd = _LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
                 os.close(mount)
@@ -104,16 +106,16 @@ class _View:
                         os.close(fd)
         return ""
 
-    def search(self, watches: Iterable[Watch]) -> dict[Watch, str]:
+    def search(self, watches: Iterable[InotifyWatch]) -> dict[InotifyWatch, str]:
         """Paths of watched files, as far as a bounded search finds them. It starts where the job works."""
         wanted = {(w.st_dev, w.inode): w for w in watches if w.handle}
-        found: dict[Watch, str] = {}
+        found: dict[InotifyWatch, str] = {}
         if not wanted:
             return found
         devices = {device for device, _ in wanted}
         points = [point for device in devices for point in self._mounts.get(device, [])]
         for top in dict.fromkeys([os.readlink(self._proc / "cwd"), *points]):
-            for path, seen in islice(self._walk(top, devices), _SEARCHED):
+            for path, seen in islice(self._walk(top, devices), _MAX_SEARCHED):
                 if watch := wanted.pop((seen.st_dev, seen.st_ino), None):
                     found[watch] = path
                 if not wanted:
@@ -127,7 +129,7 @@ class _View:
         queue = deque([(str(Path(top).parent), [Path(top).name])])
         while queue:
             parent, names = queue.popleft()
-            with suppress(OSError), hold(parent, self._root) as folder:
+            with suppress(OSError), open_path(parent, self._root) as folder:
                 for name in names or os.listdir(folder.path):
                     path = f"{parent.rstrip('/')}/{name}"
                     if path in foreign or not path.isprintable():  # criu's images hold UTF-8 only
@@ -139,13 +141,13 @@ class _View:
                             queue.append((path, []))
 
 
-def findings(one: ProcessFacts) -> Iterator[Finding]:
+def findings(one: ProcessInfo) -> Iterator[Finding]:
     """Refusals about the watches of a process for which criu would find no path."""
     pid = one.member.pid
     if not (watches := _watches(pid, one.descriptors)):
         return
     try:
-        view, in_memory = _View(pid), carried_files.tmpfs_devices(pid)
+        view, in_memory = _MountView(pid), carried_files.tmpfs_devices(pid)
         paths = {watch: view.path_by_handle(watch) for watch in watches}
         paths |= view.search(watch for watch, path in paths.items() if not path)
     except (ProcessGoneError, OSError):
@@ -173,13 +175,13 @@ def findings(one: ProcessFacts) -> Iterator[Finding]:
             )
 
 
-def prepare(folder: Path, members: Iterable[Member]) -> None:
+def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     """Before the pause: leave in criu's image folder the paths that it can't find. It checks them itself."""
-    found: dict[Watch, str] = {}
+    found: dict[InotifyWatch, str] = {}
     for member in members:
         with suppress(ProcessGoneError, OSError):
             if watches := _watches(member.pid, procfs.descriptors(member.pid)).keys() - found.keys():
-                view = _View(member.pid)
+                view = _MountView(member.pid)
                 found |= view.search(watch for watch in watches if not view.path_by_handle(watch))
     if found:
         entry = images.message("fh", "irmap_cache_entry")
@@ -187,7 +189,7 @@ def prepare(folder: Path, members: Iterable[Member]) -> None:
         images.create_service(folder / "irmap-cache", _IRMAP_CACHE_MAGIC, entries)
 
 
-def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
+def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
     """Before a restore: point each watch whose file is gone at a stand-in, or criu would fail.
 
     The stand-ins are deleted with `folder` when the job runs. So the kernel sends the job the events it would
@@ -201,8 +203,8 @@ def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
     paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
     for number, watch in enumerate(gone):
         if isinstance(root, ContainerRoot):  # criu does not see `folder` there
-            stand_in = Path(STAND_IN + secrets.token_hex(8))
-            with hold(stand_in.parent, root) as parent:
+            stand_in = Path(SUBSTITUTE_PREFIX + secrets.token_hex(8))
+            with open_path(stand_in.parent, root) as parent:
                 as_its_user(root, partial(os.mknod, stand_in.name, dir_fd=parent.fd))
         else:
             stand_in = folder / f"watched-{number}"
@@ -216,24 +218,26 @@ def replace_gone(folder: Path, root: Root = ROOT) -> list[str]:
     return [f"the job watched {paths[0]}{more}, now gone: inotify reports that to it as a deletion"]
 
 
-def stand_ins(folder: Path, root: Root) -> list[Path]:
-    """The stand-ins that :func:`replace_gone` made in a container. Delete them when the job runs."""
+def substitutes(folder: Path, root: Root) -> list[Path]:
+    """The stand-ins that :func:`substitute_missing` made in a container. Delete them when the job runs."""
     if not isinstance(root, ContainerRoot):
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     paths = (os.fsdecode(watch.f_handle.path) for entry in entries for watch in entry.ify.wd)
-    return [Path(path) for path in paths if path.startswith(STAND_IN)]
+    return [Path(path) for path in paths if path.startswith(SUBSTITUTE_PREFIX)]
 
 
 def _exists(entry: Any, root: Root) -> bool:
     handle = entry.f_handle
     if isinstance(root, ContainerRoot):  # a bare handle can name a file outside of it
         with suppress(OSError):
-            return bool(handle.path and look(os.fsdecode(handle.path), root))
+            return bool(handle.path and stat_path(os.fsdecode(handle.path), root))
         return False
     if handle.path:
         return os.access(handle.path, os.F_OK)
     data = struct.pack(f"={len(handle.handle)}Q", *handle.handle)[: handle.bytes]
     return bool(
-        _View(os.getpid()).path_by_handle(Watch(entry.s_dev, entry.i_ino, _handle(handle.type, data)))
+        _MountView(os.getpid()).path_by_handle(
+            InotifyWatch(entry.s_dev, entry.i_ino, _handle(handle.type, data))
+        )
     )

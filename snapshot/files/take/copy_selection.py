@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from cw_snapshot.snapshot.files.kinds import Kind, kind_of
-from cw_snapshot.snapshot.files.records import FileRecord, leading
+from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
+from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 
 SMALL_BYTES = 1 << 20
 """A file on a disk up to this size is copied whatever the settings say (0.7 ms)."""
 _SMALL_TOTAL_BYTES = 8 << 20
 
 
-def within(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
+def within_budget(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
     """Those that fit into `budget` bytes, if taken in their order."""
     chosen = []
     for record in records:
@@ -22,18 +22,18 @@ def within(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
     return chosen
 
 
-def small(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
+def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
     """The writable files that are small or on a tmpfs.
 
     :param in_memory: device numbers of the tmpfs.
     """
-    written = [r for r in leading(records) if r.writable and r.ino]
+    written = [r for r in primary_records(records) if r.writable and r.ino]
     on_disk = [r for r in written if r.dev not in in_memory and r.size <= SMALL_BYTES]
     on_disk.sort(key=lambda r: (r.append, r.size))  # a restore can do without appended files
-    return [r for r in written if r.dev in in_memory] + within(on_disk, _SMALL_TOTAL_BYTES)
+    return [r for r in written if r.dev in in_memory] + within_budget(on_disk, _SMALL_TOTAL_BYTES)
 
 
-def large(
+def large_files_to_copy(
     records: Sequence[FileRecord], in_memory: Collection[int], outputs: Collection[str], budget: int
 ) -> list[FileRecord]:
     """The other writable files that fit into `budget` bytes. Those that can't be rewound without a copy come
@@ -41,11 +41,12 @@ def large(
 
     :param outputs: where the root's stdout and stderr go.
     """
-    chosen, paths = {r.path for r in small(records, in_memory)}, {r.path for r in records}
+    chosen, paths = {r.path for r in small_files(records, in_memory)}, {r.path for r in records}
     wanted = [
         r
-        for r in leading(records)
+        for r in primary_records(records)
         if r.writable and r.ino and not r.append and r.path not in chosen
-        if kind_of(r, paths=paths, outputs=outputs, sqlite=False, locked=()) not in (Kind.LOG, Kind.DATABASE)
+        if kind_of(r, paths=paths, outputs=outputs, sqlite=False, locked=())
+        not in (FileKind.LOG, FileKind.DATABASE)
     ]
-    return within(sorted(wanted, key=lambda r: (not r.in_place, r.size)), budget)
+    return within_budget(sorted(wanted, key=lambda r: (not r.in_place, r.size)), budget)

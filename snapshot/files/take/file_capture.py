@@ -24,13 +24,20 @@ from typing import Any
 from blake3 import blake3
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.contents import CarriedBytes, tmpfs_below
-from cw_snapshot.snapshot.files.kinds import Kind, draft_kind, kind_of
-from cw_snapshot.snapshot.files.records import FileRecord, by_path, is_volatile, lead, leading, with_facts
+from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
+from cw_snapshot.snapshot.files.kinds import FileKind, kind_of, temporary_kind
+from cw_snapshot.snapshot.files.records import (
+    FileRecord,
+    group_by_path,
+    is_volatile,
+    primary_record,
+    primary_records,
+    with_stat,
+)
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 
 _FULL_DIGEST_BYTES = 64 << 20
 """Files up to this size are digested whole; larger ones are sampled."""
@@ -90,25 +97,25 @@ def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = 
 
 
 @dataclass(frozen=True, slots=True)
-class StopEvidence:
+class CapturedFiles:
     """What is known of the files so far."""
 
     records: list[FileRecord]
-    carried: dict[str, CarriedBytes]
+    carried: dict[str, FileContents]
     """The bytes of the carried files, by stream name."""
     held: dict[str, Path] = field(default_factory=dict)
     """Paths that lead to the volatile files of the stop, even once the job has deleted them."""
 
 
-def carried_later(records: Iterable[FileRecord]) -> list[FileRecord]:
+def copied_after_pause(records: Iterable[FileRecord]) -> list[FileRecord]:
     """The volatile files to copy after the pause. The newest come first: those the job made itself."""
     wanted = [
         r
-        for r in leading(records)
-        if (is_volatile(r.path) or r.our_launcher) and not r.carried and r.times_tell
+        for r in primary_records(records)
+        if (is_volatile(r.path) or r.is_own_binary) and not r.carried and r.mtime_is_reliable
     ]
-    return copy_selection.within(
-        sorted(wanted, key=lambda r: (not r.our_launcher, r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES
+    return copy_selection.within_budget(
+        sorted(wanted, key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns)), _VOLATILE_TOTAL_BYTES
     )
 
 
@@ -116,49 +123,49 @@ def _unlimited() -> timedelta:
     return timedelta.max
 
 
-def at_stop(
+def capture_in_pause(
     found: Sequence[FileRecord],
     root: Root,
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
     large: LargeFiles | None = None,
     holding: ExitStack | None = None,
-) -> StopEvidence:
+) -> CapturedFiles:
     """Inspect the files while the job is stopped.
 
     :param root: our path to the job's file system root.
     :param mapped: files that are mapped shared and writable.
     :param left: returns the time left in the pause.
     :param large: chooses the large files to copy; without it, none is.
-    :param holding: keeps :attr:`StopEvidence.held` valid.
+    :param holding: keeps :attr:`CapturedFiles.held` valid.
     :raises PauseSpentError: reading would make the pause too long.
     """
-    groups = by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
+    groups = group_by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
     for path, group in groups.items():
-        if lead(group).writable or not group[0].build_id:  # a library can wait
-            groups[path] = _looked_at(group, root)
-    evidence, large = StopEvidence([], {}), large or LargeFiles(root)
+        if primary_record(group).writable or not group[0].build_id:  # a library can wait
+            groups[path] = _with_current_stat(group, root)
+    evidence, large = CapturedFiles([], {}), large or LargeFiles(root)
     records, in_memory = _inspected(groups), tmpfs_below(root)
-    for record in copy_selection.small(records, in_memory) + large.choose(records, in_memory):
-        in_time = partial(_in_time, left, record.path)
+    for record in copy_selection.small_files(records, in_memory) + large.choose(records, in_memory):
+        in_time = partial(_check_deadline, left, record.path)
         in_time()
-        with suppress(OSError), hold(record.path, root) as file:  # on NFS root may be nobody
-            if record.is_file(file.stat):
-                data = CarriedBytes.read(
+        with suppress(OSError), open_path(record.path, root) as file:  # on NFS root may be nobody
+            if record.is_same_file(file.stat):
+                data = FileContents.read(
                     file.path, record.size, in_time, buffer=large.buffer_for(record.path)
                 )
-                groups[record.path] = _carry(groups[record.path], data, evidence.carried)
+                groups[record.path] = _attach_copy(groups[record.path], data, evidence.carried)
     now = time.time_ns()
-    for record in (r for r in leading(_inspected(groups)) if r.in_place and not r.carried):
+    for record in (r for r in primary_records(_inspected(groups)) if r.in_place and not r.carried):
         protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
         if protected and mtimes.is_past(record.mtime_ns, now):
-            _note(groups, record, settled=True)
+            _update(groups, record, settled=True)
     if holding is not None:
-        for record in carried_later(_inspected(groups))[:_HELD_FILES]:
-            with suppress(OSError), hold(record.path, root) as file:
+        for record in copied_after_pause(_inspected(groups))[:_HELD_FILES]:
+            with suppress(OSError), open_path(record.path, root) as file:
                 holding.callback(os.close, fd := os.dup(file.fd))
                 evidence.held[record.path] = Path(f"/proc/self/fd/{fd}")
-    return replace(evidence, records=_all(groups))
+    return replace(evidence, records=_flatten(groups))
 
 
 def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
@@ -166,41 +173,43 @@ def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
     return [record for group in groups.values() if group[0].ino for record in group]
 
 
-def _note(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
+def _update(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
     groups[record.path] = [replace(r, **facts) for r in groups[record.path]]
 
 
-def _in_time(left: Callable[[], timedelta], path: str) -> None:
+def _check_deadline(left: Callable[[], timedelta], path: str) -> None:
     if not left():
         raise PauseSpentError(path=path)
 
 
-def _all(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
+def _flatten(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
     return [record for group in groups.values() for record in group]
 
 
-def _carry(group: list[FileRecord], data: CarriedBytes, carried: dict[str, CarriedBytes]) -> list[FileRecord]:
+def _attach_copy(
+    group: list[FileRecord], data: FileContents, carried: dict[str, FileContents]
+) -> list[FileRecord]:
     stream = f"file/{len(carried)}"
     carried[stream] = data
     return [replace(record, carried=stream) for record in group]
 
 
-def _looked_at(group: list[FileRecord], root: Root) -> list[FileRecord]:
+def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
     try:
-        now = look(group[0].path, root)
+        now = stat_path(group[0].path, root)
     except OSError:
         return group
-    return [with_facts(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
+    return [with_stat(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
 
 
-def soon_after(
-    evidence: StopEvidence,
+def capture_after_pause(
+    evidence: CapturedFiles,
     root: Root,
     *,
     outputs: Collection[str] = (),
     began: float = 0.0,
     goes_on: bool = True,
-) -> StopEvidence:
+) -> CapturedFiles:
     """Read what the job is likely to delete, rename or extend soon.
 
     :param outputs: where the root's stdout and stderr go.
@@ -208,110 +217,114 @@ def soon_after(
     :param goes_on: the job keeps running after the take.
     :raises SharedFileMissedError: a mapped file on a tmpfs was not carried.
     """
-    groups, carried = by_path(evidence.records), dict(evidence.carried)
+    groups, carried = group_by_path(evidence.records), dict(evidence.carried)
     in_memory = tmpfs_below(root)
     for path, known in groups.items():
-        groups[path] = known if known[0].ino else _looked_at(known, root)
-        if (record := lead(groups[path])).in_place and not record.carried:
+        groups[path] = known if known[0].ino else _with_current_stat(known, root)
+        if (record := primary_record(groups[path])).in_place and not record.carried:
             if record.mapped and record.dev in in_memory:
                 raise SharedFileMissedError(path=path)
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
-                _note(groups, record, settled=True)
-    _carry_volatile(groups, root, carried, evidence.held)
+                _update(groups, record, settled=True)
+    _copy_volatile(groups, root, carried, evidence.held)
     growing = []
-    for record in (r for r in leading(_all(groups)) if r.writable and not (r.mapped or r.carried)):
+    for record in (
+        r for r in primary_records(_flatten(groups)) if r.writable and not (r.mapped or r.carried)
+    ):
         kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
-        if kind is Kind.LOG or not record.in_place:
-            sampled = not draft_kind(record)  # two checkpoints may differ in a few bytes
-            if content := _digest_of_head(record, root, sampled=sampled, unchanged=False):
-                _note(groups, record, digest=content, sampled=sampled)
-        elif record.settled and kind is not Kind.DATABASE and record.mtime_ns / 1e9 >= began:
+        if kind is FileKind.LOG or not record.in_place:
+            sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
+            if content := _digest_of_prefix(record, root, sampled=sampled, unchanged=False):
+                _update(groups, record, digest=content, sampled=sampled)
+        elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
             growing.append(record)
     # The job's next write ends the chance of a proof, so the small ones go first.
-    for record in copy_selection.within(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
-        _note(groups, record, digest=_digest_of_head(record, root, sampled=False, unchanged=True))
-    return StopEvidence(_all(groups), carried)
+    for record in copy_selection.within_budget(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
+        _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
+    return CapturedFiles(_flatten(groups), carried)
 
 
-def _carry_volatile(
+def _copy_volatile(
     groups: dict[str, list[FileRecord]],
     root: Root,
-    carried: dict[str, CarriedBytes],
+    carried: dict[str, FileContents],
     held: Mapping[str, Path],
 ) -> None:
-    for record in carried_later(_all(groups)):
+    for record in copied_after_pause(_flatten(groups)):
         with suppress(OSError), ExitStack() as stack:
-            path = held.get(record.path) or stack.enter_context(hold(record.path, root)).path
+            path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
             if _unchanged(record, path):
-                data = CarriedBytes.read(path, record.size)
+                data = FileContents.read(path, record.size)
                 if _unchanged(record, path):
-                    groups[record.path] = _carry(groups[record.path], data, carried)
+                    groups[record.path] = _attach_copy(groups[record.path], data, carried)
 
 
-def since(earlier: Iterable[FileRecord], evidence: StopEvidence, root: Root) -> StopEvidence:
-    """Complete :func:`at_stop` within the pause of a move, without hashing anything.
+def complete_from_precopy(
+    earlier: Iterable[FileRecord], evidence: CapturedFiles, root: Root
+) -> CapturedFiles:
+    """Complete :func:`capture_in_pause` within the pause of a move, without hashing anything.
 
     :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
     """
-    known = {record.path: record for record in leading(earlier) if not record.writable}
+    known = {record.path: record for record in primary_records(earlier) if not record.writable}
     groups, carried, same = {}, dict(evidence.carried), list[FileRecord]()
-    for path, group in by_path(evidence.records).items():
-        now, then = lead(group), known.get(path)
+    for path, group in group_by_path(evidence.records).items():
+        now, then = primary_record(group), known.get(path)
         if then is not None and not now.writable and _version(now) == _version(then):
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
-            groups[path] = group if now.ino else _looked_at(group, root)
-    _carry_volatile(groups, root, carried, evidence.held)
-    return StopEvidence(same + _all(groups), carried)
+            groups[path] = group if now.ino else _with_current_stat(group, root)
+    _copy_volatile(groups, root, carried, evidence.held)
+    return CapturedFiles(same + _flatten(groups), carried)
 
 
 def _version(record: FileRecord) -> object:
     return record.size, record.mode, record.build_id or (record.ino, record.mtime_ns)
 
 
-def _digest_of_head(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
+def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
     """Digest the first bytes of the stop's file, under the name that it has now.
 
     :param unchanged: only while it is as at the stop. Without that, the digest merely distinguishes a
         growing file from a later file of the same name.
     """
-    with suppress(OSError), hold(present_name(record, root) or record.path, root) as file:
+    with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:
 
         def valid() -> bool:
             return not unchanged or _unchanged(record, file.path)
 
-        if record.is_file(file.stat) and valid():
+        if record.is_same_file(file.stat) and valid():
             return digest(file.path, record.size, sampled=sampled, valid=valid)
     return ""
 
 
-def present_name(record: FileRecord, root: Root) -> str:
+def current_name(record: FileRecord, root: Root) -> str:
     """The path that the record's inode has now, if it is still in its folder; else empty. Device numbers are
     not compared: a shared file system has a different one on each node."""
     with suppress(OSError):
-        if look(record.path, root).st_ino == record.ino:
+        if stat_path(record.path, root).st_ino == record.ino:
             return record.path
     parent = PurePosixPath(record.path).parent
-    with suppress(OSError), hold(str(parent), root) as folder, os.scandir(folder.path) as entries:
+    with suppress(OSError), open_path(str(parent), root) as folder, os.scandir(folder.path) as entries:
         return next((str(parent / entry.name) for entry in entries if entry.inode() == record.ino), "")
     return ""
 
 
-def after_go(evidence: StopEvidence, root: Root) -> list[FileRecord]:
+def add_digests(evidence: CapturedFiles, root: Root) -> list[FileRecord]:
     """Complete the records with digests."""
-    groups = by_path(evidence.records)
+    groups = group_by_path(evidence.records)
     for path, group in groups.items():
-        record = lead(group)
+        record = primary_record(group)
         content, sampled = "", not record.carried and record.size > _FULL_DIGEST_BYTES
         if record.carried:
             content = evidence.carried[record.carried].digest()
-        elif not record.build_id and record.times_tell and (record.sampled or not record.digest):
-            content = _digest_of_head(record, root, sampled=sampled, unchanged=True)
+        elif not record.build_id and record.mtime_is_reliable and (record.sampled or not record.digest):
+            content = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
         if content:
             groups[path] = [replace(r, digest=content, sampled=sampled) for r in group]
-    return _all(groups)
+    return _flatten(groups)
 
 
 def _unchanged(record: FileRecord, held: Path) -> bool:
     now = held.stat()
-    return record.is_file(now) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)
+    return record.is_same_file(now) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)

@@ -15,22 +15,22 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cw_snapshot.snapshot.files.contents import CarriedBytes, devices_below, tmpfs_below
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, with_facts
+from cw_snapshot.snapshot.files.contents import FileContents, devices_below, tmpfs_below
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, with_stat
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-_MEMORY_PARTS = 4
+_MEMORY_DIVISOR = 4
 """The copies may use our available memory divided by this."""
 
 
-def budget(carry_size: int) -> int:
+def copy_budget(carry_size: int) -> int:
     """The setting, within what our memory allows."""
     room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-    return min(carry_size, room // _MEMORY_PARTS)
+    return min(carry_size, room // _MEMORY_DIVISOR)
 
 
 class LargeFiles:
@@ -42,53 +42,59 @@ class LargeFiles:
 
     def __init__(self, root: Root, carry_size: int = 0) -> None:
         self._root = root
-        self._budget = carry_size and budget(carry_size)
+        self._budget = carry_size and copy_budget(carry_size)
         self._expected: list[FileRecord] = []
         self._buffers: dict[str, memoryview] = {}
         self.outputs: Collection[str] = ()
         """Where the root's stdout and stderr go."""
-        self.protected: set[mtimes.Version] = set()
+        self.protected: set[mtimes.FileVersion] = set()
         """See :func:`.times.protect`."""
 
-    def foresee(self, processes: Sequence[ProcessFacts], outputs: Collection[str]) -> int:
+    def predict(self, processes: Sequence[ProcessInfo], outputs: Collection[str]) -> int:
         """Returns the bytes that the pause will probably copy."""
         self.outputs = outputs
-        found = [record for one in processes for record in _written(one)] if self._budget else []
+        found = [record for one in processes for record in _writable_files(one)] if self._budget else []
         self._expected = self.choose(found, tmpfs_below(self._root))
         return sum(record.size for record in self._expected)
 
-    def read_ahead(self) -> None:
+    def prefetch(self) -> None:
         for record in self._expected:
-            with suppress(OSError), hold(record.path, self._root) as file:
-                if record.size and record.is_file(file.stat):
+            with suppress(OSError), open_path(record.path, self._root) as file:
+                if record.size and record.is_same_file(file.stat):
                     buffer = memoryview(mmap.mmap(-1, record.size, mmap.MAP_PRIVATE))
-                    CarriedBytes.read(file.path, record.size, buffer=buffer)
+                    FileContents.read(file.path, record.size, buffer=buffer)
                     self._buffers[record.path] = buffer
 
-    def protect(self, mapped: Collection[str]) -> None:
+    def write_protect(self, mapped: Collection[str]) -> None:
         """For a job that goes on: make the times of mapped files tell, where they get no copy."""
         if left := set(mapped) - set(self._buffers):
-            self.protected = mtimes.protect(left, self._root, devices_below(self._root, mtimes.PROTECTING))
+            self.protected = mtimes.write_protect(
+                left, self._root, devices_below(self._root, mtimes.WRITE_PROTECTING)
+            )
 
     def choose(self, records: Sequence[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
         """See :func:`.choice.large`."""
-        return copy_selection.large(records, in_memory, self.outputs, self._budget) if self._budget else []
+        return (
+            copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
+            if self._budget
+            else []
+        )
 
     def buffer_for(self, path: str) -> memoryview | None:
         """Memory for the copy of a file, once."""
         return self._buffers.pop(path, None)
 
 
-def _written(one: ProcessFacts) -> Iterator[FileRecord]:
+def _writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
     """The files that a running process has open or mapped for writing."""
     base = procfs.PROC / str(one.member.pid)
 
     def look(name: str, link: Path) -> Iterator[FileRecord]:
         # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
-        named = name.startswith("/") and not name.startswith(KERNEL_S_OWN)
+        named = name.startswith("/") and not name.startswith(KERNEL_FS_PREFIXES)
         writable = named and link.lstat().st_mode & stat.S_IWUSR
         if writable and stat.S_ISREG((seen := link.stat()).st_mode) and seen.st_nlink:
-            yield with_facts(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), seen)
+            yield with_stat(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), seen)
 
     for d in one.descriptors:
         with suppress(OSError, ValueError):  # closed meanwhile

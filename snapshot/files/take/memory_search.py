@@ -15,9 +15,9 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 _BUDGET_BYTES = 1 << 30
 """Bytes of memory times names: about half a second."""
 _PIECE_BYTES = 1 << 20
-_LOOK_BYTES = 1 << 30
+_SCAN_BYTES = 1 << 30
 """Of address space, in one look at the pagemap."""
-_LOOK_COST = 512
+_SCAN_COST = 512
 """A look costs as much as searching this fraction of its range: the pagemap has 8 bytes for a page."""
 _NAME_MAX = 255
 
@@ -51,9 +51,9 @@ def search(
 def _pieces(pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:
     """The written pages of a range, in overlapping pieces with their cost. No other page is faulted in."""
     with Pagemap(pid) as pagemap, (procfs.PROC / str(pid) / "mem").open("rb", buffering=0) as memory:
-        for low in range(start, end, _LOOK_BYTES):
-            high = min(end, low + _LOOK_BYTES)
-            yield (high - low) // _LOOK_COST, b""
+        for low in range(start, end, _SCAN_BYTES):
+            high = min(end, low + _SCAN_BYTES)
+            yield (high - low) // _SCAN_COST, b""
             for first, size in pagemap.private_pages(low, high):
                 for at in range(first, first + size, _PIECE_BYTES):
                     count = min(_PIECE_BYTES + _NAME_MAX, first + size - at)

@@ -14,18 +14,18 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 SECOND, _TICK = 10**9, 20 * 10**6
 """Nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only seconds."""
-PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
+WRITE_PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
 """File systems on which fdatasync is known to write-protect mapped pages."""
 _WRITTEN_BACK = 60 * SECOND
 """Twice the default of vm.dirty_expire_centisecs: after it, fdatasync finds nothing to do."""
 _FLUSHED_BYTES = 256 << 20
 """Of files that may still be dirty. Bounds the wait before the pause."""
 
-Version = tuple[int, int, int]
+FileVersion = tuple[int, int, int]
 """Device, inode and modification time."""
 
 
@@ -34,15 +34,15 @@ def is_past(file_time_ns: int, now_ns: int) -> bool:
     return file_time_ns + (_TICK if file_time_ns % SECOND else _TICK + SECOND) < now_ns
 
 
-def protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[Version]:
+def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[FileVersion]:
     """Write mapped files back, so that the next store to any page sets their time. A file that still has one
     of the returned versions at the stop can't change unnoticed afterwards.
 
-    :param devices: device numbers of the file systems in :data:`PROTECTING`.
+    :param devices: device numbers of the file systems in :data:`WRITE_PROTECTING`.
     """
     protected, budget = set(), _FLUSHED_BYTES
     for path in sorted(mapped):
-        with suppress(OSError), hold(path, root) as file:
+        with suppress(OSError), open_path(path, root) as file:
             seen, now = file.stat, time.time_ns()
             dirty = seen.st_size if now - seen.st_mtime_ns < _WRITTEN_BACK else 0
             known = seen.st_dev in devices and stat.S_ISREG(seen.st_mode)

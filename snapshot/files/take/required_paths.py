@@ -22,9 +22,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN, FileRecord, absolute, is_volatile
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute, is_volatile
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, Held, hold, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, resolve
 
 _ESTABLISHED = 1
 """include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
@@ -35,11 +35,11 @@ _EXTERNAL = 1
 _PRIVATE = 0o700
 _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
 """In the state directory. The job needs nothing else of the folders above it."""
-_COUNTED = 1000
+_MAX_COUNTED = 1000
 """Stop counting a folder's entries at this number."""
 
 
-class Need(StrEnum):
+class PathKind(StrEnum):
     """Why criu needs a place."""
 
     FOLDER = "folder"
@@ -52,12 +52,12 @@ class Need(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RequiredPath:
     """One place that must exist before criu restores."""
 
     path: str
     """Absolute, in the job's mount namespace."""
-    need: Need
+    need: PathKind
     mode: int = 0
     """Permissions; 0: not known."""
     uid: int = 0
@@ -77,29 +77,29 @@ class Place:
         return {name: value for name, value in asdict(self).items() if name != "guessed"}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Place:
-        return cls(**{**data, "need": Need(data["need"])})
+    def from_json(cls, data: Mapping[str, Any]) -> RequiredPath:
+        return cls(**{**data, "need": PathKind(data["need"])})
 
 
-def imaged(folder: Path, root: Root = ROOT) -> list[Place]:
+def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
     """The places that criu's images in `folder` need. Deleted ones are omitted: criu creates them
     temporarily."""
     deleted = images.remapped(folder)
-    found: dict[str, Place] = {}
+    found: dict[str, RequiredPath] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext:
             reg = entry.reg
             path = absolute(reg.name)
-            need = {stat.S_IFDIR: Need.FOLDER, stat.S_IFIFO: Need.FIFO}.get(stat.S_IFMT(reg.mode))
-            if need and not path.startswith(KERNEL_S_OWN):
-                found[path] = Place(path, need, stat.S_IMODE(reg.mode))
-        elif entry.HasField("usk") and (path := _bound(entry.usk, root)):
+            need = {stat.S_IFDIR: PathKind.FOLDER, stat.S_IFIFO: PathKind.FIFO}.get(stat.S_IFMT(reg.mode))
+            if need and not path.startswith(KERNEL_FS_PREFIXES):
+                found[path] = RequiredPath(path, need, stat.S_IMODE(reg.mode))
+        elif entry.HasField("usk") and (path := _bound_path(entry.usk, root)):
             perms = entry.usk.file_perms
-            found[path] = Place(path, Need.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
+            found[path] = RequiredPath(path, PathKind.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
     return list(found.values())
 
 
-def _bound(usk: Any, root: Root) -> str:
+def _bound_path(usk: Any, root: Root) -> str:
     """Where criu will bind a socket in the file system; empty: nowhere (criu/sk-unix.c, bind_unix_sk)."""
     name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
     accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
@@ -121,7 +121,9 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     return socket
 
 
-def read(places: Iterable[Place], root: Root, began: float, files: Sequence[FileRecord]) -> list[Place]:
+def inspect_paths(
+    places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
+) -> list[RequiredPath]:
     """Add file system facts to the places, and add the folders that contain them and the job's files.
 
     :param root: our path to the job's file system root.
@@ -130,46 +132,48 @@ def read(places: Iterable[Place], root: Root, began: float, files: Sequence[File
     """
     kept = {record.path for record in files if record.carried}
     found = {place.path: place for place in places}
-    below: list[Place | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    below: list[RequiredPath | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
     for one in below:
-        needs_parent = isinstance(one, Place) and one.need is not Need.FOLDER
-        guessed = isinstance(one, Place) and one.guessed
+        needs_parent = isinstance(one, RequiredPath) and one.need is not PathKind.FOLDER
+        guessed = isinstance(one, RequiredPath) and one.guessed
         for number, parent in enumerate(map(str, PurePosixPath(one.path).parents)):
             needed = is_volatile(parent) or (number == 0 and needs_parent)
             if needed and (parent not in found or (found[parent].guessed and not guessed)):
-                found[parent] = Place(parent, Need.ABOVE, _PRIVATE, one.uid, one.gid, True, guessed=guessed)
+                found[parent] = RequiredPath(
+                    parent, PathKind.ABOVE, _PRIVATE, one.uid, one.gid, True, guessed=guessed
+                )
     kept.update(found)
     ours = {
         str(p) for r in files if r.append and _OWN_LOG.search(r.path) for p in PurePosixPath(r.path).parents
     }
-    known = (_seen(p, root, math.inf if p.path in ours else began, kept) for p in found.values())
+    known = (_inspect(p, root, math.inf if p.path in ours else began, kept) for p in found.values())
     # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
     filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
     known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
     return sorted(known, key=lambda place: place.path)
 
 
-def _seen(place: Place, root: Root, began: float, kept: Collection[str]) -> Place:
+def _inspect(place: RequiredPath, root: Root, began: float, kept: Collection[str]) -> RequiredPath:
     try:
-        with hold(place.path, root) as held:
-            return _with_facts(place, held, began, kept)
+        with open_path(place.path, root) as held:
+            return _with_stat(place, held, began, kept)
     except OSError:  # the running job may have just removed it
         return place
 
 
-def _with_facts(place: Place, held: Held, began: float, kept: Collection[str]) -> Place:
+def _with_stat(place: RequiredPath, held: PathHandle, began: float, kept: Collection[str]) -> RequiredPath:
     now = held.stat
     place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
-    if not place.volatile or place.need in (Need.FIFO, Need.SOCKET):
-        return replace(place, made=place.need is not Need.FOLDER)
-    own = (born(held) or 0) >= began
-    if place.need is Need.ABOVE and not own:
+    if not place.volatile or place.need in (PathKind.FIFO, PathKind.SOCKET):
+        return replace(place, made=place.need is not PathKind.FOLDER)
+    own = (birth_time(held) or 0) >= began
+    if place.need is PathKind.ABOVE and not own:
         return place  # the rest of it is not the job's
-    entries = sum(1 for _ in _content(held.path, place.path, kept))
+    entries = sum(1 for _ in _lost_entries(held.path, place.path, kept))
     return replace(place, made=own or not entries, entries=entries)
 
 
-def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
+def _lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
     """The entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
     count = 0
     with suppress(OSError), os.scandir(path) as entries:
@@ -177,7 +181,7 @@ def _content(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
             mode = entry.stat(follow_symlinks=False).st_mode
             if not (stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept):
                 yield entry.name
-            if (count := count + 1) == _COUNTED:
+            if (count := count + 1) == _MAX_COUNTED:
                 return
 
 
@@ -186,26 +190,26 @@ _BIRTH = struct.Struct("=I76xqI")
 """struct statx (linux/stat.h): what is known, and stx_btime."""
 
 
-def born(file: Path | Held) -> float | None:
+def birth_time(file: Path | PathHandle) -> float | None:
     """A file's creation time in seconds since 1970; None if the file system does not report it."""
     buffer = ctypes.create_string_buffer(256)
-    at, name = (file.fd, b"") if isinstance(file, Held) else (_AT_FDCWD, os.fsencode(file))
+    at, name = (file.fd, b"") if isinstance(file, PathHandle) else (_AT_FDCWD, os.fsencode(file))
     if ctypes.CDLL(None).statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
     return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None
 
 
-def of_metadata(metadata: Mapping[str, Any]) -> list[Place]:
+def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
     """The places of a snapshot. Older ones name folders only, and sockets."""
     if "places" in metadata:
-        return [Place.from_json(place) for place in metadata["places"]]
-    found = {path: Place(path, Need.FOLDER) for path in metadata["directories"]}
+        return [RequiredPath.from_json(place) for place in metadata["places"]]
+    found = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:
         above = str(
             PurePosixPath(_resolved(socket["local"], uid) if socket["local"][:1] == "/" else "").parent
         )
         if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
-            found.setdefault(above, Place(above, Need.ABOVE, uid=uid, made=True))
+            found.setdefault(above, RequiredPath(above, PathKind.ABOVE, uid=uid, made=True))
     return list(found.values())

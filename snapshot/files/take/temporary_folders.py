@@ -15,21 +15,21 @@ from posixpath import basename, dirname
 
 from cw_snapshot.snapshot.files.records import is_volatile
 from cw_snapshot.snapshot.files.take import memory_search
-from cw_snapshot.snapshot.files.take.required_paths import Need, Place, born
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath, birth_time
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import hold
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _PRIVATE = 0o700
-MOST_NAMES = 100_000
+MAX_NAMES = 100_000
 """Looked at in TMPDIR, which others fill too, and as many inside the job's folders."""
 _FOLDER_COST = 10
 """A folder counts as this many names, because it is also inspected."""
-_MOST_GUESSES = 64
-_MOST_INNER = 256
+_MAX_GUESSES = 64
+_MAX_SUBFOLDERS = 256
 
 
-class TemporaryFolders:
+class TemporaryFolderSearch:
     """The search in one take.
 
     :param root: our path to the job's file system root.
@@ -46,7 +46,7 @@ class TemporaryFolders:
         self._names_left = 0
         self.findings: list[Finding] = []
 
-    def find(self, held: Iterable[str], pids: Collection[int]) -> list[Place]:
+    def find(self, held: Iterable[str], pids: Collection[int]) -> list[RequiredPath]:
         """The folders, and those inside them.
 
         :param held: paths of the job's files. A folder of TMPDIR that has one is searched like TMPDIR: Dask
@@ -55,7 +55,7 @@ class TemporaryFolders:
         """
         if not is_volatile(f"{self._top}/"):
             return []
-        self._names_left = MOST_NAMES
+        self._names_left = MAX_NAMES
         tops = sorted({folder for folder in map(dirname, held) if dirname(folder) == self._top})
         new = sorted(one for top in (*tops, self._top) for one in self._new_folders(top))
         private = [path for _, path, mode in new if mode == _PRIVATE]
@@ -66,27 +66,30 @@ class TemporaryFolders:
         known, complete = memory_search.search(pids, set(map(basename, private)))
         self._is_own |= {p: basename(p) in known for p in private if complete or basename(p) in known}
         own = [path for path in private if self._is_own.get(path)]
-        guesses = [path for path in private if path not in self._is_own][:_MOST_GUESSES]
-        return self._with_inner(own, guessed=False) + self._with_inner(guesses, guessed=True)
+        guesses = [path for path in private if path not in self._is_own][:_MAX_GUESSES]
+        return self._with_subfolders(own, guessed=False) + self._with_subfolders(guesses, guessed=True)
 
-    def _with_inner(self, outer: list[str], *, guessed: bool) -> list[Place]:
-        self._names_left = MOST_NAMES
+    def _with_subfolders(self, outer: list[str], *, guessed: bool) -> list[RequiredPath]:
+        self._names_left = MAX_NAMES
         found = list(outer)
         for folder in found:  # breadth first. A folder that is left out counts as a lost entry of its parent
-            if (room := len(outer) + _MOST_INNER - len(found)) > 0:
+            if (room := len(outer) + _MAX_SUBFOLDERS - len(found)) > 0:
                 found += [path for _, path, _ in sorted(self._new_folders(folder))[:room]]
-        return [Place(path, Need.ABOVE, _PRIVATE, self._uid, made=True, guessed=guessed) for path in found]
+        return [
+            RequiredPath(path, PathKind.ABOVE, _PRIVATE, self._uid, made=True, guessed=guessed)
+            for path in found
+        ]
 
     def _new_folders(self, parent: str) -> Iterator[tuple[float, str, int]]:
         """Time, path and permissions of the folders that the user has made there since the job began."""
-        with suppress(OSError), hold(parent, self._root) as folder, os.scandir(folder.path) as entries:
+        with suppress(OSError), open_path(parent, self._root) as folder, os.scandir(folder.path) as entries:
             for entry in entries:
                 is_folder = entry.is_dir(follow_symlinks=False)
                 self._names_left -= _FOLDER_COST if is_folder else 1
                 if self._names_left < 0:
                     return
                 with suppress(OSError):  # removed meanwhile
-                    if is_folder and (made := born(folder.path / entry.name) or 0) >= self._began:
+                    if is_folder and (made := birth_time(folder.path / entry.name) or 0) >= self._began:
                         seen = entry.stat(follow_symlinks=False)
                         if seen.st_uid == self._uid and stat.S_ISDIR(seen.st_mode):
                             yield made, f"{parent}/{entry.name}", stat.S_IMODE(seen.st_mode)

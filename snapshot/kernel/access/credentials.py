@@ -125,7 +125,7 @@ def _check(result: int) -> None:
         raise OSError(ctypes.get_errno(), why)
 
 
-def require(fd: int, wanted: int) -> None:
+def check_access(fd: int, wanted: int) -> None:
     """Raise OSError unless this thread may use a held file so. Nothing is opened: that would break leases,
     act on devices and copy files up in an overlay.
 
@@ -135,10 +135,10 @@ def require(fd: int, wanted: int) -> None:
         return
     if (number := ctypes.get_errno()) != errno.ENOSYS:
         raise OSError(number, os.strerror(number))
-    _try(fd, wanted)
+    _check_by_opening(fd, wanted)
 
 
-def _try(fd: int, wanted: int) -> None:
+def _check_by_opening(fd: int, wanted: int) -> None:
     """Before Linux 5.8, access(2) knows only the real ids. Whether a folder can be written shows later."""
     if stat.S_ISDIR(os.fstat(fd).st_mode):
         os.close(os.open(".", os.O_RDONLY if wanted & os.R_OK else os.O_PATH, dir_fd=fd))

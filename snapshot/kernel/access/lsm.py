@@ -16,7 +16,7 @@ _NO_LABEL = ("unconfined", "kernel")
 
 
 @dataclass(frozen=True, slots=True)
-class Label:
+class SecurityLabel:
     """A process's profile or context."""
 
     module: str
@@ -24,7 +24,7 @@ class Label:
     """Empty if the module does not confine it."""
 
 
-def label_of(pid: int) -> Label | None:
+def label_of(pid: int) -> SecurityLabel | None:
     """None if the kernel runs no module that labels processes.
 
     That is read from our own attributes. A label that can't be read is an error, never a missing label.
@@ -38,7 +38,7 @@ def label_of(pid: int) -> Label | None:
                 name = (proc / str(pid) / file).read_text().strip("\0\n").partition(" (")[0]
             except (FileNotFoundError, ProcessLookupError) as error:
                 raise procfs.ProcessGoneError(pid=pid) from error
-            return Label(_module(proc, file), "" if name in _NO_LABEL else name)
+            return SecurityLabel(_module(proc, file), "" if name in _NO_LABEL else name)
     return None
 
 
@@ -59,7 +59,7 @@ def _module(proc: Path, file: str) -> str:
     return SELINUX if "selinuxfs" in (proc / "filesystems").read_text().split() else OTHER
 
 
-def must_inherit(label: Label | None) -> bool:
+def must_inherit(label: SecurityLabel | None) -> bool:
     """Whether a restored job gets `label` only by being our descendant: it is ours, and criu can't set it.
 
     On a node with SELinux, containers have the agent's context unless their runtime was told otherwise.

@@ -29,7 +29,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True, slots=True)
-class Rights:
+class ProcessRights:
     """The rights of a process in our user namespace. Ids are the real ones; capabilities are bit masks."""
 
     uid: int
@@ -48,7 +48,7 @@ class Rights:
         return self.permitted if self.no_new_privs else self.permitted | self.bounding
 
 
-def of_process(pid: int) -> Rights:
+def of_process(pid: int) -> ProcessRights:
     """A process of another user namespace has no capabilities in ours, and can't gain any.
 
     :raises ProcessGoneError: it has exited.
@@ -60,7 +60,7 @@ def of_process(pid: int) -> Rights:
         oom_score_adj = int((base / "oom_score_adj").read_text())
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=pid) from error
-    return Rights(
+    return ProcessRights(
         uid=int(status["Uid"].split()[0]),
         gid=int(status["Gid"].split()[0]),
         groups=tuple(map(int, status["Groups"].split())),

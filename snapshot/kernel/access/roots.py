@@ -64,7 +64,7 @@ def of_process(pid: int) -> Root:
     return theirs if theirs.samefile("/") else ContainerRoot(pid)
 
 
-def viewer(root: Root) -> int:
+def pid_inside(root: Root) -> int:
     """The pid of a process that has the job's mounts and network."""
     return root.pid if isinstance(root, ContainerRoot) else os.getpid()
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 
 ROOT = Path("/")
-_HOLD = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_OPEN_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 """Opens nothing: no FIFO blocks, no device acts (open(2))."""
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MOST_LINKS = 40
@@ -36,7 +36,7 @@ class ForeignLinkError(OSError):
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class PathHandle:
     """A file or folder, held by an O_PATH descriptor."""
 
     fd: int
@@ -56,7 +56,7 @@ class Held:
 
 
 @contextmanager
-def hold(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[Held]:
+def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[PathHandle]:
     """Hold what an absolute path names.
 
     :param root: our path to the job's file system root.
@@ -66,28 +66,28 @@ def hold(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Ite
     fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
     try:
         _walk(fds, os.fspath(path), make, _refuse if isinstance(root, ContainerRoot) else _refuse_foreign)
-        yield Held(fds[-1], os.fstat(fds[-1]), fds[:-1])
+        yield PathHandle(fds[-1], os.fstat(fds[-1]), fds[:-1])
     finally:
         for fd in fds:
             os.close(fd)
 
 
-def look(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """`stat` by the rules of :func:`hold`."""
-    with hold(path, root) as held:
+def stat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
+    """`stat` by the rules of :func:`open_path`."""
+    with open_path(path, root) as held:
         return held.stat
 
 
-def look_at_name(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """`lstat` by the rules of :func:`hold`."""
-    with hold(Path(path).parent, root) as folder:
+def lstat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
+    """`lstat` by the rules of :func:`open_path`."""
+    with open_path(Path(path).parent, root) as folder:
         return os.lstat(Path(path).name or ".", dir_fd=folder.fd)
 
 
 def exists(path: str | Path, root: Root = ROOT) -> bool:
-    """Whether :func:`look_at_name` finds something."""
+    """Whether :func:`lstat_path` finds something."""
     try:
-        look_at_name(path, root)
+        lstat_path(path, root)
     except OSError:
         return False
     return True
@@ -160,7 +160,7 @@ def _walk(
 def _open(name: str, folder: int, make: int | None) -> int:
     try:
         # Only O_DIRECTORY triggers an automount (fs/namei.c, follow_automount).
-        return os.open(name, _HOLD | os.O_DIRECTORY, dir_fd=folder)
+        return os.open(name, _OPEN_FLAGS | os.O_DIRECTORY, dir_fd=folder)
     except NotADirectoryError:
         pass
     except FileNotFoundError:
@@ -172,7 +172,7 @@ def _open(name: str, folder: int, make: int | None) -> int:
                 os.mkdir(name, make, dir_fd=folder)
             finally:
                 os.umask(mask)
-    return os.open(name, _HOLD, dir_fd=folder)
+    return os.open(name, _OPEN_FLAGS, dir_fd=folder)
 
 
 def is_foreign(seen: os.stat_result) -> bool:

@@ -29,7 +29,7 @@ from cw_snapshot.snapshot.kernel.net.netlink import (
     attributes,
 )
 
-Ends = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
+Endpoints = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
 """Address and port of both endpoints."""
 
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
@@ -45,7 +45,7 @@ _ADDRESSES, _PORTS = 1, 2
 _V4_SOURCE, _V6_SOURCE = 1, 3
 _PROTOCOL, _SPORT, _DPORT = 1, 2, 3
 
-_turn = threading.Lock()
+_lock = threading.Lock()
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
@@ -62,7 +62,7 @@ def _tracked() -> int | None:
         return None
 
 
-def forget(connections: Iterable[Ends]) -> None:
+def forget(connections: Iterable[Endpoints]) -> None:
     """Forget TCP connections, whichever end opened them. Untracked ones are fine.
 
     :raises ConntrackError: one is still tracked.
@@ -70,19 +70,19 @@ def forget(connections: Iterable[Ends]) -> None:
     if _tracked() == 0:
         return
     for ends in connections:
-        _ask(_DELETE, socket.IPPROTO_TCP, ends)
-        _ask(_DELETE, socket.IPPROTO_TCP, reverse(ends))
+        _exchange(_DELETE, socket.IPPROTO_TCP, ends)
+        _exchange(_DELETE, socket.IPPROTO_TCP, reverse(ends))
 
 
-def forget_leading_to(addresses: Collection[str], connections: Iterable[Ends]) -> None:
+def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoints]) -> None:
     """Forget those of our own TCP connections that are tracked and really go to one of these addresses.
 
     :raises ConntrackError: one is still tracked.
     """
     for ends in connections if _tracked() != 0 else ():
-        found = attributes(_ask(_GET, socket.IPPROTO_TCP, ends))
+        found = attributes(_exchange(_GET, socket.IPPROTO_TCP, ends))
         if found and str(_ends(found[_REPLY])[0]) in addresses:
-            _ask(_DELETE, socket.IPPROTO_TCP, ends)
+            _exchange(_DELETE, socket.IPPROTO_TCP, ends)
 
 
 def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
@@ -91,10 +91,10 @@ def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
     :raises ConntrackError: one is still tracked.
     """
     for ends in tracked_at(socket.IPPROTO_UDP, ports):
-        _ask(_DELETE, socket.IPPROTO_UDP, ends)
+        _exchange(_DELETE, socket.IPPROTO_UDP, ends)
 
 
-def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Ends]:
+def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Endpoints]:
     """The flows that, before any NAT, have an end at one of these addresses and ports.
 
     :raises ConntrackError: the kernel does not tell.
@@ -121,20 +121,20 @@ def _tuples() -> Iterator[bytes]:
             data = data[length:]
 
 
-def answers(protocol: int, packets: Ends) -> Ends:
+def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
     """The source and destination that answers to some packets have on the other side of any NAT.
 
     :param packets: their source and destination before NAT.
     :raises ConntrackError: the kernel does not tell.
     """
-    found = attributes(_ask(_GET, protocol, packets)) if _tracked() != 0 else {}
+    found = attributes(_exchange(_GET, protocol, packets)) if _tracked() != 0 else {}
     if not found:
         return reverse(packets)
     original, reply = _ends(found[_ORIGINAL]), _ends(found[_REPLY])
     return reply if original == packets else original
 
 
-def reverse(ends: Ends) -> Ends:
+def reverse(ends: Endpoints) -> Endpoints:
     """The other direction."""
     return ends[2], ends[3], ends[0], ends[1]
 
@@ -144,14 +144,14 @@ def _attribute(kind: int, *parts: bytes) -> bytes:
     return ATTRIBUTE.pack(ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
 
 
-def _ends(data: bytes) -> Ends:
+def _ends(data: bytes) -> Endpoints:
     parts = attributes(data)
     source, target = (ip_address(raw) for _, raw in sorted(attributes(parts[_ADDRESSES]).items()))
     ports = attributes(parts[_PORTS])
     return source, int.from_bytes(ports[_SPORT], "big"), target, int.from_bytes(ports[_DPORT], "big")
 
 
-def _request(verb: int, protocol: int, ends: Ends) -> bytes:
+def _request(verb: int, protocol: int, ends: Endpoints) -> bytes:
     source, sport, target, dport = ends
     family, first = (socket.AF_INET, _V4_SOURCE) if source.version == 4 else (socket.AF_INET6, _V6_SOURCE)
     addresses = _attribute(first, source.packed), _attribute(first + 1, target.packed)
@@ -173,12 +173,12 @@ def _socket(_pid: int, _network: int) -> int:
         return sock.detach()
 
 
-def _ask(verb: int, protocol: int, ends: Ends) -> bytes:
+def _exchange(verb: int, protocol: int, ends: Endpoints) -> bytes:
     """The attributes of the kernel's answer; empty if it has none."""
     answer = b""
     try:
-        with _turn:
-            fd = _socket(os.getpid(), nft.network())
+        with _lock:
+            fd = _socket(os.getpid(), nft.network_namespace())
             os.write(fd, _request(verb, protocol, ends))
             while _HEADER.unpack_from(message := os.read(fd, 1 << 13))[1] != _ERROR:
                 answer = message[_HEADER.size :]

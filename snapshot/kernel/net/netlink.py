@@ -37,11 +37,11 @@ def attributes(data: bytes) -> dict[int, bytes]:
 
 
 def sock_diag() -> socket.socket:
-    """A socket for :func:`ask`, about this thread's network namespace."""
+    """A socket for :func:`request`, about this thread's network namespace."""
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
 
 
-def ask(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+def request(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
     """The bodies of the answers to a request. After a plain :data:`REQUEST`, take only the first.
 
     :raises OSError: the kernel's error.

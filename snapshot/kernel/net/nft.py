@@ -21,12 +21,12 @@ class NftError(Exception):
     """nft's error message, or why it could not be started."""
 
 
-def network() -> int:
+def network_namespace() -> int:
     """The inode of this thread's network namespace."""
     return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
-class _Library:
+class _NftContext:
     """A context of libnftables(3). It is never closed: that waits for an RCU grace period after a deletion
     (net/netfilter/nf_tables_api.c, nft_rcv_nl_event), which is most of what the nft program costs."""
 
@@ -45,18 +45,18 @@ class _Library:
                 raise NftError(said.decode(errors="replace").strip())
 
 
-_libraries: dict[tuple[int, int], _Library] = {}
+_libraries: dict[tuple[int, int], _NftContext] = {}
 """By pid and network namespace: a netlink socket serves one of each."""
 
 
-def warm() -> None:
+def load_library() -> None:
     """Make this process's later calls of :func:`apply` fast enough for a pause, if the library is here."""
-    if (key := (os.getpid(), network())) in _libraries:
+    if (key := (os.getpid(), network_namespace())) in _libraries:
         return
     # The library exits the process if it can't open this socket.
     with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
         if probe.fileno() <= _HIGHEST_DESCRIPTOR:
-            _libraries[key] = _Library()
+            _libraries[key] = _NftContext()
 
 
 def apply(commands: str) -> None:
@@ -64,7 +64,7 @@ def apply(commands: str) -> None:
 
     :raises NftError: nothing changed.
     """
-    if library := _libraries.get((os.getpid(), network())):
+    if library := _libraries.get((os.getpid(), network_namespace())):
         library.apply(commands)
     else:
         _run(commands)

@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel.net.netlink import (
     REQUEST,
     REQUEST_ALL,
     REQUEST_WITH_ACK,
-    ask,
+    request,
     sock_diag,
 )
 
@@ -33,7 +33,7 @@ _ID = slice(4, 52)
 _QUEUES_AND_INODE = struct.Struct("=56xII4xI")
 
 
-class State(IntEnum):
+class TcpState(IntEnum):
     """include/net/tcp_states.h."""
 
     ESTABLISHED = 1
@@ -49,13 +49,13 @@ class State(IntEnum):
     CLOSING = 11
 
 
-RECEIVING = (State.ESTABLISHED, State.FIN_WAIT1, State.FIN_WAIT2)
+RECEIVING = (TcpState.ESTABLISHED, TcpState.FIN_WAIT1, TcpState.FIN_WAIT2)
 """Connected, and the other end's FIN has not arrived."""
-DELIVERING = (State.FIN_WAIT1, State.CLOSING, State.LAST_ACK)
+DELIVERING = (TcpState.FIN_WAIT1, TcpState.CLOSING, TcpState.LAST_ACK)
 """Closed or shut down, and the other end has not acknowledged all of it."""
 
 
-class Socket(NamedTuple):
+class TcpSocket(NamedTuple):
     """IPv4 addresses of dual-stack sockets are plain."""
 
     local: Address
@@ -71,7 +71,7 @@ class Socket(NamedTuple):
     """0 if it has not been accepted yet, or has been closed."""
 
 
-def sockets(*states: State, port: int = 0) -> list[Socket]:
+def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
     """Those in these states.
 
     :param port: only those with this local port.
@@ -80,23 +80,23 @@ def sockets(*states: State, port: int = 0) -> list[Socket]:
     # The older request walks the kernel's table once for both families.
     wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
     with sock_diag() as link:
-        return list(map(_parsed, ask(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
+        return list(map(_parsed, request(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
 
 
 def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:
     """Destroy what remains of closed connections with these local and remote ends. It stays on a kernel
     without CONFIG_INET_DIAG_DESTROY, and before Linux 6.0 in TIME_WAIT."""
-    closed = (*DELIVERING, State.FIN_WAIT2, State.TIME_WAIT)
+    closed = (*DELIVERING, TcpState.FIN_WAIT2, TcpState.TIME_WAIT)
     with sock_diag() as link:
         for local, local_port, remote, remote_port in connections:
             family = socket.AF_INET if local.version == 4 else socket.AF_INET6
             head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
             ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
             try:
-                found = next(ask(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
+                found = next(request(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
                 if (sock := _parsed(found)).state in closed and not sock.inode:
                     # The cookie makes sure that it is still that socket.
-                    list(ask(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
+                    list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
             except OSError as error:
                 if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
                     raise
@@ -109,16 +109,18 @@ def can_destroy_time_wait() -> bool:
             struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
         )
         try:
-            list(ask(link, _DESTROY, REQUEST_WITH_ACK, nobody))
+            list(request(link, _DESTROY, REQUEST_WITH_ACK, nobody))
         except OSError as error:
             return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
     return False
 
 
-def _parsed(answer: bytes) -> Socket:
+def _parsed(answer: bytes) -> TcpSocket:
     local_port, remote_port, *raw = _ENDS.unpack_from(answer, _ID.start)
     local, remote = (_address(answer[0], one) for one in raw)
-    return Socket(local, local_port, remote, remote_port, answer[1], *_QUEUES_AND_INODE.unpack_from(answer))
+    return TcpSocket(
+        local, local_port, remote, remote_port, answer[1], *_QUEUES_AND_INODE.unpack_from(answer)
+    )
 
 
 def _address(family: int, raw: bytes) -> Address:

@@ -23,7 +23,7 @@ _ENTRY_BYTES = 512
 _THREAD = struct.Struct("<iiiI")
 _THREAD_ROOM = 1 << 17
 """Threads that the file has room for. Those of a larger job are left as they are."""
-_ANEW = 1
+_RESTARTED = 1
 _COUNT_AT = 12
 _DECISION_AT = 16
 _PHASE_AT = 20
@@ -41,14 +41,14 @@ class TooManyProcessesError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Decision(IntEnum):
+class JournalRequest(IntEnum):
     """What the plugin should do when criu releases the tasks."""
 
     NONE = 0
     MAKE = 1
 
 
-class Phase(IntEnum):
+class PluginPhase(IntEnum):
     """The plugin's progress."""
 
     IDLE = 0
@@ -57,7 +57,7 @@ class Phase(IntEnum):
     DONE = 3
 
 
-class State(IntEnum):
+class ShadowState(IntEnum):
     """What has been done to one task."""
 
     PENDING = 0
@@ -67,7 +67,7 @@ class State(IntEnum):
     FAILED = 3
 
 
-class Step(IntEnum):
+class ShadowStep(IntEnum):
     """The shadow maker's current or failed step; also names an injected fault."""
 
     NONE = 0
@@ -80,20 +80,20 @@ class Step(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class InjectedShadowFault:
     """Test switch: make the shadow maker fail at a step with an errno."""
 
-    step: Step
+    step: ShadowStep
     errno: int
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ShadowJournalEntry:
     """What became of one task. Pids are those of its own pid namespace."""
 
     pid: int
-    state: State
-    step: Step
+    state: ShadowState
+    step: ShadowStep
     errno: int
     shadow: int
     clone_seconds: float
@@ -121,7 +121,7 @@ class PluginStats:
     reads_walked: int
 
 
-class Journal:
+class ShadowJournal:
     """A journal file shared with the plugin inside criu.
 
     It lives on a file system, not in anonymous memory, so that a repair finds it after every process of ours
@@ -131,7 +131,9 @@ class Journal:
     :param hold: the longest time for which the plugin may hold tasks.
     """
 
-    def __init__(self, path: Path, room: int, *, hold: timedelta, fault: Fault | None = None) -> None:
+    def __init__(
+        self, path: Path, room: int, *, hold: timedelta, fault: InjectedShadowFault | None = None
+    ) -> None:
         self._path = path
         self._room = room
         size = self._at(room) + _THREAD.size * _THREAD_ROOM
@@ -145,10 +147,10 @@ class Journal:
             raise
         hold_ms = int(hold.total_seconds() * 1000)
         step, errno = (fault.step, fault.errno) if fault else (0, 0)
-        head = (_MAGIC, _VERSION, 0, Decision.NONE, Phase.IDLE, hold_ms, step, errno)
+        head = (_MAGIC, _VERSION, 0, JournalRequest.NONE, PluginPhase.IDLE, hold_ms, step, errno)
         _HEADER.pack_into(self._map, 0, *head, room, *[0] * 6, b"", *[0] * 4)
 
-    def make_shadows_of(
+    def request_shadows(
         self, ns_pids: Sequence[int], threads: Sequence[tuple[int, int]] = (), *, refuse: int = 0
     ) -> None:
         """Instruct the plugin to make a shadow of each of these tasks.
@@ -161,12 +163,14 @@ class Journal:
         if len(ns_pids) > self._room:
             raise TooManyProcessesError(found=len(ns_pids), room=self._room)
         for index, pid in enumerate(ns_pids):
-            _ENTRY.pack_into(self._map, self._at(index), pid, State.PENDING, Step.NONE, refuse, *[0] * 6)
+            _ENTRY.pack_into(
+                self._map, self._at(index), pid, ShadowState.PENDING, ShadowStep.NONE, refuse, *[0] * 6
+            )
         for index, (pid, tid) in enumerate(threads[:_THREAD_ROOM]):
             _THREAD.pack_into(self._map, self._thread_at(index), pid, tid, 0, 0)
         _U32.pack_into(self._map, _THREADS_AT, min(len(threads), _THREAD_ROOM))
         _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
-        _U32.pack_into(self._map, _DECISION_AT, Decision.MAKE)
+        _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE)
 
     def _at(self, index: int) -> int:
         return _HEADER_BYTES + _ENTRY_BYTES * index
@@ -174,11 +178,11 @@ class Journal:
     def _thread_at(self, index: int) -> int:
         return self._at(self._room) + _THREAD.size * index
 
-    def entered_anew(self) -> list[int]:
+    def restarted_threads(self) -> list[int]:
         """Threads that restart their system call."""
         count = _U32.unpack_from(self._map, _THREADS_AT)[0]
         found = [_THREAD.unpack_from(self._map, self._thread_at(index)) for index in range(count)]
-        return [tid for _, tid, state, _ in found if state == _ANEW]
+        return [tid for _, tid, state, _ in found if state == _RESTARTED]
 
     @property
     def fd(self) -> int:
@@ -186,16 +190,18 @@ class Journal:
         return self._fd
 
     @property
-    def phase(self) -> Phase:
-        return Phase(_U32.unpack_from(self._map, _PHASE_AT)[0])
+    def phase(self) -> PluginPhase:
+        return PluginPhase(_U32.unpack_from(self._map, _PHASE_AT)[0])
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[ShadowJournalEntry]:
         out = []
         for index in range(_U32.unpack_from(self._map, _COUNT_AT)[0]):
             pid, state, step, errno, _, shadow, _, _, _, clone_ns = _ENTRY.unpack_from(
                 self._map, self._at(index)
             )
-            out.append(Entry(pid, State(state), Step(step), errno, shadow, clone_ns / 1e9))
+            out.append(
+                ShadowJournalEntry(pid, ShadowState(state), ShadowStep(step), errno, shadow, clone_ns / 1e9)
+            )
         return out
 
     @property

@@ -29,7 +29,7 @@ class ShadowDiedError(CwError):
     exit_code = ExitCode.LOST
 
 
-class Shadows:
+class ShadowKeeper:
     """All shadows of one take, held stopped by one `cw-keeper`.
 
     When this process dies, the keeper drops every shadow; when the keeper dies, the kernel does.
@@ -88,13 +88,13 @@ class Shadows:
             if pid in self._dropped or pid not in self._alive:
                 return
             self._dropped.add(pid)
-        self._tell(f"drop {pid}")
+        self._send(f"drop {pid}")
 
     def free(self, pid: int, start: int, end: int) -> None:
         """Have a shadow unmap the whole pages between two addresses soon. Reading them then fails."""
-        self._tell(f"free {pid} {start + -start % PAGESIZE:x} {end - end % PAGESIZE:x}")
+        self._send(f"free {pid} {start + -start % PAGESIZE:x} {end - end % PAGESIZE:x}")
 
-    def _tell(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         assert self._keeper.stdin is not None
         with self._writing, suppress(BrokenPipeError, ValueError):
             self._keeper.stdin.write(f"{line}\n")

@@ -72,13 +72,13 @@ class MemoryWatch:
 
     def __init__(self, pids: Iterable[int]) -> None:
         self._folders = cgroups.folders(pids, "memory")
-        self._before = {group.place: group for group in self.look()}
+        self._before = {group.place: group for group in self.read_limits()}
         self._reserve = {place: reserve(group) for place, group in self._before.items()}
         self._done = threading.Event()
         self._thread: threading.Thread | None = None
         self._short: MemoryGroup | None = None
 
-    def look(self) -> list[MemoryGroup]:
+    def read_limits(self) -> list[MemoryGroup]:
         """Read the current limits."""
         return cgroups.memory_groups(self._folders)
 
@@ -87,7 +87,7 @@ class MemoryWatch:
         return self._tightest()[0]
 
     def _tightest(self) -> tuple[int, MemoryGroup]:
-        spare = ((g.headroom - self._reserve.get(g.place, 0), g) for g in self.look())
+        spare = ((g.headroom - self._reserve.get(g.place, 0), g) for g in self.read_limits())
         return min(spare, key=lambda pair: pair[0])
 
     def start(self, drop: Callable[[], None]) -> None:
@@ -104,7 +104,7 @@ class MemoryWatch:
             if spare < 0:
                 self._short = tightest
                 drop()
-                _hurry()
+                _restore_thread_priority()
                 return
             if self._done.wait(wait_seconds(spare)):
                 return
@@ -116,14 +116,14 @@ class MemoryWatch:
 
     def cause(self, error: Exception) -> CwError | None:
         """Whether memory was the cause of an error in reading the shadows."""
-        if killed := killed_since(self._before.values(), self.look()):
+        if killed := killed_since(self._before.values(), self.read_limits()):
             return ShadowKilledForMemoryError(evidence=[*killed, str(error)])
         if self._short is not None:
             return MemoryShortError(evidence=[str(self._short)])
         return None
 
 
-def _hurry() -> None:
+def _restore_thread_priority() -> None:
     """Give all threads of this take the priority of its first one. One that waits for a CPU in the middle of
     a read holds the memory of a dead shadow (fs/proc/base.c, mem_rw), which the job needs now."""
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())

@@ -15,12 +15,12 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.cgroups import leave_pids_groups
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.families import Family, TaskPages, families, locate
+from cw_snapshot.snapshot.memory.families import ForkFamily, TaskPages, find_families, read_frames
 from cw_snapshot.snapshot.memory.family_images import FamilyPages
 from cw_snapshot.snapshot.memory.pages import ProcessPages
-from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError, Shadows, find_shadows
+from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError, ShadowKeeper, find_shadows
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
-from cw_snapshot.snapshot.memory.shadows.sources import Source
+from cw_snapshot.snapshot.memory.shadows.sources import StreamSource
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 
 _LEAST_FREED = 256 << 10
@@ -28,11 +28,11 @@ _LEAST_FREED = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
+class TakeStream:
     """Something to store: the repository's name for it, its source, the pack it belongs to."""
 
     name: str
-    source: Source
+    source: StreamSource
     lane: str
     size: int | None = None
     """Bytes, for files; None for memory."""
@@ -47,10 +47,10 @@ class ShadowPages:
     """
 
     def __init__(self, space: int, made: Mapping[int, int], ready: timedelta, watch: MemoryWatch) -> None:
-        self._shadow = _as_we_see_them(space, made)
+        self._shadow = _host_pids(space, made)
         if lost := made.keys() - self._shadow.keys():
             raise ShadowDiedError(pid=min(lost))
-        self._shadows = Shadows(list(self._shadow.values()), ready)
+        self._shadows = ShadowKeeper(list(self._shadow.values()), ready)
         leave_pids_groups(self._shadow.values())
         self._watch = watch
         if self._shadow:
@@ -60,7 +60,7 @@ class ShadowPages:
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
         """Of each shrinking shadow before it was read: bytes of its own stream, and its resident bytes."""
-        self.families: list[Family] = []
+        self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
         """What the shadows cost when they were dropped, or before they began to shrink if that is more."""
 
@@ -76,7 +76,7 @@ class ShadowPages:
         shrinking: Collection[int] = (),
         *,
         stopped: bool = False,
-    ) -> list[Stream]:
+    ) -> list[TakeStream]:
         """The pages of every task, and of the families, whose images are written to `folder`.
 
         :param shrinking: our pids of processes whose shadows free each page once it is read. A family's pages
@@ -87,9 +87,11 @@ class ShadowPages:
         for pid, task in memory.items():
             alive, drop = partial(self._alive, pid), partial(self._drop, pid)
             sources[pid] = task.source(self._shadow.get(pid, 0), alive, drop)
-        self.families = families(self._look(sources), {t.ns_pid: t.parent for t in images.tasks(folder)})
+        self.families = find_families(
+            self._read_frames(sources), {t.ns_pid: t.parent for t in images.tasks(folder)}
+        )
         found = [self._family(family, sources, folder) for family in self.families]
-        found += [Stream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
+        found += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
         for pid, source in sources.items():
             if (owner := memory[pid].member.pid) in shrinking and isinstance(source, ProcessPages):
                 self._cost_before[pid] = 0 if stopped else procfs.private_bytes(self._shadow[pid])
@@ -116,14 +118,14 @@ class ShadowPages:
             if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
                 self._shadows.free(shadow, start, end)
 
-    def _look(self, sources: Mapping[int, Source]) -> dict[int, TaskPages]:
+    def _read_frames(self, sources: Mapping[int, StreamSource]) -> dict[int, TaskPages]:
         """The frames of all pages that shadows may share."""
         runs = {pid: one.read_from_process() for pid, one in sources.items() if isinstance(one, ProcessPages)}
         with ExitStack() as stack:
             pagemaps = {pid: stack.enter_context(Pagemap(self._shadow[pid])) for pid in runs}
-            return locate(runs, lambda pid, some: pagemaps[pid].frames(some))
+            return read_frames(runs, lambda pid, some: pagemaps[pid].frames(some))
 
-    def _family(self, family: Family, sources: Mapping[int, Source], folder: Path) -> Stream:
+    def _family(self, family: ForkFamily, sources: Mapping[int, StreamSource], folder: Path) -> TakeStream:
         family_images.write(folder, family)
         for member, addresses in family.members.items():
             source = sources[member]
@@ -133,7 +135,7 @@ class ShadowPages:
             self._users[origin] += 1
         pages = FamilyPages(family, self._shadow, still_valid=self._alive, release=self._drop)
         name = family_images.pages_name(family)
-        return Stream(f"{family_images.FOLDER}/{name}", pages, f"family-{family.root}", pages.size)
+        return TakeStream(f"{family_images.FOLDER}/{name}", pages, f"family-{family.root}", pages.size)
 
     def _alive(self, pid: int) -> bool:
         return self._shadows.alive(self._shadow[pid])
@@ -167,7 +169,7 @@ def _resident(pid: int) -> int:
         return 0
 
 
-def _as_we_see_them(space: int, made: Mapping[int, int]) -> dict[int, int]:
+def _host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
     """The shadows' pids outside the job's pid namespace. Most are children of its cw-init; if the job has a
     subreaper of its own, or is pid 1, they may be anywhere below it."""
     of = {shadow: pid for pid, shadow in made.items()}

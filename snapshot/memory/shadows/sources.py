@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.memory.pages import ProcessPages
 _COPY_BYTES = 1 << 20
 
 
-class Source(Protocol):
+class StreamSource(Protocol):
     """What every source here offers; the repository's PageSource, structurally."""
 
     def runs(self) -> Runs: ...

@@ -14,11 +14,11 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.memory.pages import ProcessPages, SavedRegion, save_regions
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
-from cw_snapshot.snapshot.memory.shadows.sources import CopiedPages, Source
+from cw_snapshot.snapshot.memory.shadows.sources import CopiedPages, StreamSource
 
 
 class TaskMemory:
@@ -29,7 +29,7 @@ class TaskMemory:
         with the images reveals any others.
     """
 
-    def __init__(self, member: Member, folder: Path, stopped_only: Collection[tuple[int, int]]) -> None:
+    def __init__(self, member: TreeProcess, folder: Path, stopped_only: Collection[tuple[int, int]]) -> None:
         self.member = member
         self._folder = folder
         self._stopped_only = frozenset(stopped_only)
@@ -47,18 +47,20 @@ class TaskMemory:
         return images.vmas(self._folder, self.member.ns_pid)
 
     def _forkable(self) -> list[tuple[int, int]]:
-        spans = ((v.start, v.end) for v in self.mappings if v.carried)
+        spans = ((v.start, v.end) for v in self.mappings if v.is_stored)
         return [span for span in spans if span not in self._stopped_only]
 
     def copy_while_held(self) -> None:
         """Copy all pages: there is no shadow. The stop lasts as long as that takes."""
-        self._agree_with(procfs.vm_flags(self.member.pid))
+        self._patch_flags(procfs.vm_flags(self.member.pid))
         self._copied = CopiedPages(ProcessPages(self.member.pid, self._forkable(), saved=self._saved))
 
-    def _agree_with(self, flags: vm_flags.Flags) -> None:
-        vm_flags.put_right(self._folder, self.member.ns_pid, flags, self._stopped_only)
+    def _patch_flags(self, flags: vm_flags.Flags) -> None:
+        vm_flags.patch_from_shadow(self._folder, self.member.ns_pid, flags, self._stopped_only)
 
-    def source(self, shadow: int, still_valid: Callable[[], bool], release: Callable[[], None]) -> Source:
+    def source(
+        self, shadow: int, still_valid: Callable[[], bool], release: Callable[[], None]
+    ) -> StreamSource:
         """The pages as they were at the stop.
 
         :param shadow: pid of its shadow; not used for a copied task.
@@ -70,7 +72,7 @@ class TaskMemory:
         flags = procfs.vm_flags(shadow)
         if not still_valid():  # a dead one has no mappings, without an error
             raise ShadowDiedError(pid=self.member.pid)
-        self._agree_with(flags)
+        self._patch_flags(flags)
         return ProcessPages(
             shadow, self._forkable(), saved=self._saved, still_valid=still_valid, release=release
         )

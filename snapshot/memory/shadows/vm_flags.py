@@ -67,7 +67,7 @@ def write_table(path: Path, processes: Mapping[int, Flags]) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Foresight:
+class MappingInfo:
     """What is known of a process's mappings before it is stopped."""
 
     flags: Flags
@@ -77,7 +77,7 @@ class Foresight:
     """Files that it can change through a shared mapping."""
 
 
-def foresee(pid: int) -> Foresight:
+def inspect_mappings(pid: int) -> MappingInfo:
     """Inspect a running process. Slow: walks its page tables."""
     flags = procfs.vm_flags(pid)
     stopped_only = set()
@@ -88,10 +88,10 @@ def foresee(pid: int) -> Foresight:
             stopped_only.add((mapping.start, mapping.end))
         if not mapping.private and "mw" in names and mapping.name.startswith("/"):
             files.add(mapping.name)
-    return Foresight(flags, frozenset(stopped_only), frozenset(files))
+    return MappingInfo(flags, frozenset(stopped_only), frozenset(files))
 
 
-def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
+def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
     """Make a process's mm image agree with the flags of its shadow.
 
     :param saved: the mappings whose pages were read while the process was stopped.
@@ -108,7 +108,7 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
     ]
     for entry in mappings:
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
-        if not vma.carried:
+        if not vma.is_stored:
             continue
         # criu moves the start of a stack down by its hidden guard page.
         text = shadow.get((vma.start, vma.end)) or shadow.get((vma.start + PAGE_SIZE, vma.end))
@@ -125,7 +125,7 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
             for name in _MUST_AGREE
             if (name in names) != bool(vma.flags & _MAP_FLAG[name])
         ]
-        flags, madv = _agreed(vma, names)
+        flags, madv = _patched_flags(vma, names)
         if (flags, madv) != (vma.flags, vma.madv):
             entry.flags, entry.madv, changed = flags, madv, True
     if lost:
@@ -134,7 +134,7 @@ def put_right(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[
         images.store(path, [mm])
 
 
-def correct(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
+def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
     """Make a process's mm image agree with the flags of the stopped process itself. Quick: it looks only at
     mappings whose flags criu could not know.
 
@@ -150,11 +150,11 @@ def correct(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
         names = set(doubted[vma.end].split())
         if any((name in names) != bool(vma.flags & _MAP_FLAG[name]) for name in _MUST_AGREE):
             raise MappingChangedError(evidence=[f"pid {ns_pid} {vma.start:x}-{vma.end:x}"])
-        entry.flags, entry.madv = _agreed(vma, names)
+        entry.flags, entry.madv = _patched_flags(vma, names)
     images.store(path, [mm])
 
 
-def _agreed(vma: Vma, names: set[str]) -> tuple[int, int]:
+def _patched_flags(vma: Vma, names: set[str]) -> tuple[int, int]:
     flags = vma.flags & ~_MAP_FLAG["nr"] | (_MAP_FLAG["nr"] if "nr" in names else 0)
     madv = vma.madv
     for name, number in _MADVICE.items():

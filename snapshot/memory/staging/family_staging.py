@@ -20,8 +20,8 @@ from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.family_images import FOLDER, PE_PARENT, run_of
 from cw_snapshot.snapshot.memory.ranges import Ranges
 from cw_snapshot.snapshot.memory.staging import mappings
-from cw_snapshot.snapshot.memory.staging.page_staging import Staging
-from cw_snapshot.snapshot.memory.staging.remap_plan import forked_by
+from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
+from cw_snapshot.snapshot.memory.staging.remap_plan import direct_fork_parents
 
 LEAST_BYTES = 16 << 20
 """criu restores smaller families in less time than it takes to set up a staging."""
@@ -31,7 +31,7 @@ def is_worth_staging(stream: str, size: int) -> bool:
     return stream.startswith(f"{FOLDER}/pages-") and size >= LEAST_BYTES
 
 
-class _Member(NamedTuple):
+class _FamilyMember(NamedTuple):
     adopted: Ranges
     left: Ranges
     """Its pages of the family that are left to criu."""
@@ -52,10 +52,10 @@ class StagedFamily:
         self._owner = 0
         """Its name in the staging, which is no process's pid."""
         self._addresses = Ranges()
-        self._members: dict[int, _Member] = {}
-        self.staging: Staging | None = None
+        self._members: dict[int, _FamilyMember] = {}
+        self.staging: PageStaging | None = None
         """Without one, everything is left to criu."""
-        reachable, spans = forked_by(images.tasks(folder)), []
+        reachable, spans = direct_fork_parents(images.tasks(folder)), []
         for pid, mm in images.memory_maps(folder).items():
             if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
                 continue
@@ -70,30 +70,30 @@ class StagedFamily:
             head, *entries = images.pagemap(folder, pid)
             shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
             own = [entry for entry in entries if not entry.flags & PE_PARENT]
-            vmas = mappings.plain(mm, own) if pid in reachable else []
+            vmas = mappings.plain_anonymous(mm, own) if pid in reachable else []
             vmas = [v for v, size in zip(vmas, shared.bytes_in(*mappings.bounds(vmas)), strict=True) if size]
             mapped = Ranges.between(*mappings.bounds(vmas))
-            self._members[pid] = _Member(shared & mapped, shared - mapped, head, own)
+            self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own)
             spans += vmas
         self.windows = self._lay_out(spans)
         self._staged = self._index(Ranges.union([m.adopted for m in self._members.values()]))
         self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
 
-    def _lay_out(self, vmas: list[Any]) -> list[mappings.Window]:
+    def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
         """No huge pages: a single shared page would keep one alive beside every member's own pages."""
         spans, claimed = [], Ranges()
         for flags in sorted({vma.flags for vma in vmas}):
             mapped = Ranges.between(*mappings.bounds([vma for vma in vmas if vma.flags == flags]))
             spans += [(start, end, flags, 0) for start, end in mapped - claimed]
             claimed |= mapped
-        return mappings.around(self._owner, spans)
+        return mappings.layout_for_process(self._owner, spans)
 
-    def _index(self, wanted: Ranges) -> _Index:
+    def _index(self, wanted: Ranges) -> _StreamIndex:
         """Find pages in the stream, which has all of the family's in ascending order."""
         if wanted - self._addresses:
             raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lacks pages of a member")
         offsets = self._addresses.bytes_in(np.zeros_like(wanted.starts), wanted.starts)
-        return _Index(
+        return _StreamIndex(
             offsets.tolist(), (offsets + wanted.ends - wanted.starts).tolist(), wanted.starts.tolist()
         )
 
@@ -109,7 +109,7 @@ class StagedFamily:
     def zero(self, start: int, nbytes: int) -> None:
         """Windows and new files are zero already."""
 
-    def hand_out(self) -> None:
+    def share_with_members(self) -> None:
         """After the last write, give the members their staged pages and take these out of their pagemaps."""
         if self.staging is None:
             return
@@ -123,7 +123,7 @@ class StagedFamily:
 
 
 @dataclass(frozen=True, slots=True)
-class _Index:
+class _StreamIndex:
     """Runs of pages: where each starts and ends in a stream, and its address."""
 
     starts: list[int]

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.family_images import run_of
-from cw_snapshot.snapshot.memory.ranges import Addresses, Growing, Ranges
+from cw_snapshot.snapshot.memory.ranges import Addresses, RangeAccumulator, Ranges
 from cw_snapshot.snapshot.memory.staging.remap_table import huge_page_bytes
 
 _MAP_NORESERVE = 0x4000
@@ -26,7 +26,7 @@ _NEWEST_CRIU = (4, 2)
 
 
 @dataclass(eq=False, slots=True)
-class Window:
+class StagingMapping:
     """All addresses are the job's."""
 
     owner: int
@@ -39,7 +39,7 @@ class Window:
     """(start, end) of the owner's mappings whose pages go here. The rest is room for them to grow."""
     shift: int = 0
     """What to add to an address to find its page in criu."""
-    written: Growing = field(default_factory=Growing)
+    written: RangeAccumulator = field(default_factory=RangeAccumulator)
     lent: dict[int, Ranges] = field(default_factory=dict)
     """The pages that other processes have, too."""
 
@@ -52,13 +52,13 @@ def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
     return np.array([v.start for v in vmas], np.int64), np.array([v.end for v in vmas], np.int64)
 
 
-def adoptable(folder: Path, pid: int, mm: Any) -> list[Any]:
+def remappable(folder: Path, pid: int, mm: Any) -> list[Any]:
     """The entries of an mm image that are plain anonymous memory into which criu puts nothing itself."""
-    return plain(mm, images.pagemap(folder, pid)[1:])
+    return plain_anonymous(mm, images.pagemap(folder, pid)[1:])
 
 
-def plain(mm: Any, pages: list[Any]) -> list[Any]:
-    """Like :func:`adoptable`, given the pagemap entries that criu restores."""
+def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
+    """Like :func:`remappable`, given the pagemap entries that criu restores."""
     found = [
         v
         for v in mm.vmas
@@ -71,7 +71,7 @@ def plain(mm: Any, pages: list[Any]) -> list[Any]:
     return [v for v, size in zip(found, taken.tolist(), strict=True) if not size]
 
 
-def obstacle(criu: Criu) -> str:
+def why_unavailable(criu: Criu) -> str:
     """What forbids windows here, if anything. They take far more address space than memory."""
     if criu.version[:2] > _NEWEST_CRIU:
         return f"adoption is not tested with criu {criu.version_text}"
@@ -83,25 +83,27 @@ def obstacle(criu: Criu) -> str:
     return ""
 
 
-def lay_out(folder: Path) -> list[Window]:
+def layout_for_tree(folder: Path) -> list[StagingMapping]:
     """Windows for all processes of a skeleton."""
     found = []
     for pid, mm in images.memory_maps(folder).items():
-        found += around(pid, [(v.start, v.end, v.flags, advice_of(v)) for v in adoptable(folder, pid, mm)])
+        found += layout_for_process(
+            pid, [(v.start, v.end, v.flags, advice_of(v)) for v in remappable(folder, pid, mm)]
+        )
     return found
 
 
-def around(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[Window]:
+def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[StagingMapping]:
     """Windows for (start, end, flags, advice). Similar neighbours share one, because they may yet merge."""
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4
     margin = largest // 16 & -huge_page_bytes()
     found = []
-    latest: dict[tuple[int, int], Window] = {}
+    latest: dict[tuple[int, int], StagingMapping] = {}
     for start, end, flags, advice in sorted(mappings):
         window = latest.get((flags, advice))
         if window is None or start > window.end or end + margin - window.start > largest:
-            window = latest[flags, advice] = Window(owner, flags, advice, max(start - margin, 0), end)
+            window = latest[flags, advice] = StagingMapping(owner, flags, advice, max(start - margin, 0), end)
             found.append(window)
         window.end = end + margin
         window.claimed.append((start, end))

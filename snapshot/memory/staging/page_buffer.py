@@ -13,7 +13,7 @@ from cw_snapshot.snapshot.memory.ranges import Ranges
 BLOCK = 4 << 20
 
 
-class KeptPages:
+class PageBuffer:
     """A sparse copy of one address space; zero where nothing was written. Threads may write different pages
     at the same time."""
 
@@ -39,11 +39,11 @@ class KeptPages:
                 left = left[len(into) :]
 
     def pieces(self, ranges: Ranges) -> list[Piece]:
-        return [(start, self.view(start, end)) for start, end in ranges.cut(BLOCK)]
+        return [(start, self.view(start, end)) for start, end in ranges.split_at(BLOCK)]
 
     def drain(self, ranges: Ranges) -> Iterator[list[Piece]]:
         """Yield some of the pages, and free all of them on the way."""
-        for number, parts in groupby(ranges.cut(BLOCK), lambda part: part[0] // BLOCK):
+        for number, parts in groupby(ranges.split_at(BLOCK), lambda part: part[0] // BLOCK):
             yield [(start, self.view(start, end)) for start, end in parts]
             del self._blocks[number]
         self._blocks.clear()

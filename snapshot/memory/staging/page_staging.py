@@ -21,35 +21,35 @@ from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
 from cw_snapshot.snapshot.kernel.vm_io import Piece, ProcessMemory, UnwritableError
-from cw_snapshot.snapshot.memory.pages import Layout, ProcessSink, private_ranges
-from cw_snapshot.snapshot.memory.ranges import Growing, Ranges
+from cw_snapshot.snapshot.memory.pages import ProcessLayout, ProcessSink, private_ranges
+from cw_snapshot.snapshot.memory.ranges import RangeAccumulator, Ranges
 from cw_snapshot.snapshot.memory.staging import mappings, remap_plan
-from cw_snapshot.snapshot.memory.staging.mappings import Window
-from cw_snapshot.snapshot.memory.staging.page_buffer import BLOCK, KeptPages
-from cw_snapshot.snapshot.memory.staging.remap_table import AdoptionFailedError, Step, StepTable
+from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping
+from cw_snapshot.snapshot.memory.staging.page_buffer import BLOCK, PageBuffer
+from cw_snapshot.snapshot.memory.staging.remap_table import RemapFailedError, RemapStep, RemapTable
 
-_Target = Window | ProcessSink | None
+_PageTarget = StagingMapping | ProcessSink | None
 """None means that a page is kept."""
 
 
 @dataclass(slots=True)
-class _Process:
+class _StagedProcess:
     edges: list[int] = field(default_factory=list)
-    targets: list[_Target] = field(default_factory=lambda: [None])
+    targets: list[_PageTarget] = field(default_factory=lambda: [None])
     """Where pages go that lie before, between and after the edges."""
-    pages: KeptPages = field(default_factory=KeptPages)
-    kept: Growing = field(default_factory=Growing)
+    pages: PageBuffer = field(default_factory=PageBuffer)
+    kept: RangeAccumulator = field(default_factory=RangeAccumulator)
     adopted: Ranges = field(default_factory=Ranges)
-    direct: Growing = field(default_factory=Growing)
+    direct: RangeAccumulator = field(default_factory=RangeAccumulator)
 
-    def route(self, spans: Sequence[tuple[int, int, _Target]]) -> None:
+    def route(self, spans: Sequence[tuple[int, int, _PageTarget]]) -> None:
         self.edges, self.targets = [], [None]
         for start, end, target in sorted(spans, key=lambda span: span[0]):
             self.edges += start, end
             self.targets += target, None
 
-    def split(self, pieces: Sequence[Piece]) -> dict[_Target, list[Piece]]:
-        parts: dict[_Target, list[Piece]] = defaultdict(list)
+    def split(self, pieces: Sequence[Piece]) -> dict[_PageTarget, list[Piece]]:
+        parts: dict[_PageTarget, list[Piece]] = defaultdict(list)
         for start, data in pieces:
             left = memoryview(data)
             while left:
@@ -60,29 +60,29 @@ class _Process:
         return parts
 
 
-class Staging:
+class PageStaging:
     """The pages of one tree, by pid in its namespace.
 
     :param wanted: the windows that `criu` is to make.
     """
 
-    def __init__(self, wanted: list[Window], criu: Criu) -> None:
-        self.obstacle = mappings.obstacle(criu)
+    def __init__(self, wanted: list[StagingMapping], criu: Criu) -> None:
+        self.obstacle = mappings.why_unavailable(criu)
         """Why pages that could be adopted are poured; empty if they are not."""
         self.adopted_bytes = 0
         self.poured_bytes = 0
         self._windows = [] if self.obstacle else wanted
-        self._processes: dict[int, _Process] = defaultdict(_Process)
+        self._processes: dict[int, _StagedProcess] = defaultdict(_StagedProcess)
         self._lock = threading.RLock()
         self._copied = threading.Condition()
         self._writers = 0
         self._sealed = self._closed = False
         self._sinks: Mapping[int, ProcessSink] = {}
         self._files = ExitStack()
-        self.table = StepTable()
+        self.table = RemapTable()
         self._files.callback(self.table.close)
         for w in self._windows:
-            self.table.add(Step.WINDOW, 0, w.start, 0, w.end - w.start, w.flags | w.advice << 32)
+            self.table.add(RemapStep.WINDOW, 0, w.start, 0, w.end - w.start, w.flags | w.advice << 32)
         self.table.publish()
 
     def attach(self, criu: int) -> None:
@@ -109,26 +109,28 @@ class Staging:
         :raises AdoptionFailedError: criu has died, or the restore is over.
         """
         with self._lock:
-            self._refuse_if_closed()
+            self._raise_if_closed()
             process = self._processes[ns_pid]
-            copies = [self._note(ns_pid, target, part) for target, part in process.split(pieces).items()]
+            copies = [
+                self._record_write(ns_pid, target, part) for target, part in process.split(pieces).items()
+            ]
             with self._copied:
                 self._writers += 1
         try:
             for copy in copies:
                 copy()
         except UnwritableError as failed:
-            raise AdoptionFailedError(why=f"criu's memory: {failed.error.strerror}") from failed
+            raise RemapFailedError(why=f"criu's memory: {failed.error.strerror}") from failed
         finally:
             with self._copied:
                 self._writers -= 1
                 self._copied.notify_all()
 
-    def _refuse_if_closed(self) -> None:
+    def _raise_if_closed(self) -> None:
         if self._closed:
-            raise AdoptionFailedError(why="the restore has ended")
+            raise RemapFailedError(why="the restore has ended")
 
-    def _note(self, pid: int, target: _Target, pieces: list[Piece]) -> Callable[[], None]:
+    def _record_write(self, pid: int, target: _PageTarget, pieces: list[Piece]) -> Callable[[], None]:
         """Record where the pieces go. Returns the copying, which needs no lock."""
         process, ranges = self._processes[pid], Ranges.of([(start, len(data)) for start, data in pieces])
         self._unshare(pid, ranges)
@@ -150,15 +152,15 @@ class Staging:
             if pid in window.lent:
                 window.lent[pid] -= ranges
 
-    def _read(self, window: Window, ranges: Ranges) -> Iterator[list[Piece]]:
+    def _read(self, window: StagingMapping, ranges: Ranges) -> Iterator[list[Piece]]:
         batch: list[Piece] = []
         size = 0
-        for start, end in ranges.cut(BLOCK):
+        for start, end in ranges.split_at(BLOCK):
             data = memoryview(bytearray(end - start))
             try:
                 self._from.read_into(start + window.shift, data)
             except OSError as error:
-                raise AdoptionFailedError(why=f"criu's memory: {error.strerror}") from error
+                raise RemapFailedError(why=f"criu's memory: {error.strerror}") from error
             batch.append((start, data))
             if (size := size + len(data)) >= BLOCK:
                 yield batch
@@ -166,7 +168,7 @@ class Staging:
         if batch:
             yield batch
 
-    def _sources(self, pid: int) -> dict[Window, Ranges]:
+    def _sources(self, pid: int) -> dict[StagingMapping, Ranges]:
         """The current pages of a process that are in criu."""
         found = {w: w.lent[pid] for w in self._windows if pid in w.lent}
         borrowed = Ranges.union(list(found.values()))
@@ -176,45 +178,45 @@ class Staging:
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
         """Give a process some of its parent's pages, as written so far. Adopted ones come back shared."""
         with self._lock:
-            self._refuse_if_closed()
+            self._raise_if_closed()
             assert not self._sealed, "share() comes before skeleton()"
             child, left = self._processes[ns_pid], Ranges.of(runs)
             self._unshare(ns_pid, left)
             for window, pages in self._sources(parent).items():
                 if common := pages & left:
                     window.lent[ns_pid] = window.lent.get(ns_pid, Ranges()) | common
-                    child.kept = Growing(child.kept.all() - common)
+                    child.kept = RangeAccumulator(child.kept.all() - common)
                     left -= common
             self.write(ns_pid, self._processes[parent].pages.pieces(left))
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _exclusive(self) -> Iterator[None]:
         """Keep new writers out, and wait for those that are copying."""
         with self._lock:
             with self._copied:
                 self._copied.wait_for(lambda: not self._writers)
             yield
 
-    def seal(self, folder: Path, layouts: Mapping[int, Layout]) -> None:
+    def seal(self, folder: Path, layouts: Mapping[int, ProcessLayout]) -> None:
         """Right before criu's request, arrange for the processes of the final images to adopt their pages."""
-        with self._alone():
+        with self._exclusive():
             self._sealed = True
             for process in self._processes.values():
                 process.route([])
             sources = {pid: self._sources(pid) for pid in layouts}
             adopted = {}
             if self._windows:
-                adopted = remap_plan.arrange(folder, self.table, self._into.pid, layouts, sources)
-            for pid, (mappings, _) in layouts.items():
+                adopted = remap_plan.plan_remap(folder, self.table, self._into.pid, layouts, sources)
+            for pid, (layout, _) in layouts.items():
                 process, mapped = self._processes[pid], adopted.get(pid, Ranges())
                 process.adopted = Ranges.union(list(sources[pid].values())) & mapped
-                others = private_ranges(mappings) - mapped
+                others = private_ranges(layout) - mapped
                 for window, pages in sources[pid].items():
                     for pieces in self._read(window, pages & others):
                         self.write(pid, pieces)
             self._windows = []
 
-    def hold(self, sinks: Mapping[int, ProcessSink]) -> None:
+    def attach_processes(self, sinks: Mapping[int, ProcessSink]) -> None:
         """criu holds the restored processes.
 
         :raises AdoptionFailedError: one lacks its pages.
@@ -242,14 +244,14 @@ class Staging:
                 sink.write(pieces)
             if stale := (process.adopted | direct) - wanted:
                 zeros = memoryview(bytearray(BLOCK))
-                sink.write([(start, zeros[: end - start]) for start, end in stale.cut(BLOCK)])
+                sink.write([(start, zeros[: end - start]) for start, end in stale.split_at(BLOCK)])
             self.poured_bytes += poured.bytes
             self.adopted_bytes += ((process.adopted & wanted) - poured).bytes
         self.close()
 
     def close(self) -> None:
         """Free everything; later writes fail. Idempotent."""
-        with self._alone():
+        with self._exclusive():
             self._closed = True
             self._processes.clear()
             self._files.close()

@@ -14,12 +14,12 @@ import numpy as np
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.memory.pages import Layout
+from cw_snapshot.snapshot.memory.pages import ProcessLayout
 from cw_snapshot.snapshot.memory.ranges import Ranges
-from cw_snapshot.snapshot.memory.staging.mappings import Window, adoptable, advice_of, bounds
-from cw_snapshot.snapshot.memory.staging.remap_table import Step, StepTable, huge_page_bytes
+from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping, advice_of, bounds, remappable
+from cw_snapshot.snapshot.memory.staging.remap_table import RemapStep, RemapTable, huge_page_bytes
 
-Sources = Mapping[Window, Ranges]
+StagedPages = Mapping[StagingMapping, Ranges]
 """Where the pages of one process are; each page is in one window only."""
 
 _SHARED_WEIGHT = 8
@@ -27,40 +27,44 @@ _SHARED_WEIGHT = 8
 _KERNEL_SPACE = 1 << 63
 
 
-def arrange(
-    folder: Path, table: StepTable, criu: int, layouts: Mapping[int, Layout], sources: Mapping[int, Sources]
+def plan_remap(
+    folder: Path,
+    table: RemapTable,
+    criu: int,
+    layouts: Mapping[int, ProcessLayout],
+    sources: Mapping[int, StagedPages],
 ) -> dict[int, Ranges]:
     """Publish the steps and edit the mm images, which only criu may read afterwards.
 
     :param criu: its pid.
     :returns: by pid, the mappings that will have their pages from `sources`, and no others.
     """
-    parents = forked_by(images.tasks(folder))
+    parents = direct_fork_parents(images.tasks(folder))
     areas = _premap_areas(criu, layouts)
     adopted = {}
-    needs: dict[int, set[Window]] = defaultdict(set)
+    needs: dict[int, set[StagingMapping]] = defaultdict(set)
     moves: Counter[int] = Counter()
     for pid, mm in images.memory_maps(folder).items():
         if pid not in parents or pid not in areas or not sources[pid]:
             continue
-        if chosen := _choose(pid, adoptable(folder, pid, mm), sources[pid]):
+        if chosen := _choose_mappings(pid, remappable(folder, pid, mm), sources[pid]):
             rseq = Ranges.of([(kept.start, kept.size) for kept in layouts[pid][1]])
-            adopted[pid] = _complete(table, pid, chosen, sources[pid], rseq)
-            _mark(table, pid, mm, {vma.start: window for vma, window in chosen})
+            adopted[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
+            _mark_for_remap(table, pid, mm, {vma.start: window for vma, window in chosen})
             images.store(folder / f"mm-{pid}.img", [mm])
             needs[pid], moves[pid] = set(sources[pid]), len(chosen)
     children = Counter(parents.values())
     for pid, parent in reversed(parents.items()):
         needs[parent] |= needs[pid]
         start, size = areas[pid] if moves[pid] else (0, 0)
-        table.add(Step.TASK, pid, parent, start, size, 1 + moves[pid] + children[pid])  # 1: its own fork
+        table.add(RemapStep.TASK, pid, parent, start, size, 1 + moves[pid] + children[pid])  # 1: its own fork
         for window in needs[pid]:
-            table.add(Step.PASS, pid, window.start + window.shift, 0, window.end - window.start)
+            table.add(RemapStep.PASS, pid, window.start + window.shift, 0, window.end - window.start)
     table.publish()
     return adopted
 
 
-def forked_by(tasks: Sequence[images.ImagedTask]) -> dict[int, int]:
+def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
     """The parent of each task that descends from criu without a detour, parents first. A helper forks those
     children of the root that are in somebody else's session (criu/pstree.c, prepare_pstree_ids)."""
     root, *others = tasks
@@ -71,7 +75,7 @@ def forked_by(tasks: Sequence[images.ImagedTask]) -> dict[int, int]:
     return parents
 
 
-def _premap_areas(criu: int, layouts: Mapping[int, Layout]) -> dict[int, tuple[int, int]]:
+def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, tuple[int, int]]:
     """(start, bytes) for each process that fits, far from the mappings of criu and of all processes."""
     spans = [(v.start, v.end) for vmas, _ in layouts.values() for v in vmas]
     spans += [(m.start, m.end) for m in procfs.mappings(criu)]
@@ -88,7 +92,7 @@ def _premap_areas(criu: int, layouts: Mapping[int, Layout]) -> dict[int, tuple[i
     return areas
 
 
-def _choose(pid: int, vmas: list[Any], sources: Sources) -> list[tuple[Any, Window]]:
+def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
     """Pair each mapping with the window that saves the most copying, if it fits into one."""
     starts, ends = bounds(vmas)
     flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
@@ -105,24 +109,24 @@ def _choose(pid: int, vmas: list[Any], sources: Sources) -> list[tuple[Any, Wind
     return [(vmas[index], windows[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
 
 
-def _complete(
-    table: StepTable, pid: int, chosen: list[tuple[Any, Window]], sources: Sources, rseq: Ranges
+def _add_fixup_steps(
+    table: RemapTable, pid: int, chosen: list[tuple[Any, StagingMapping]], sources: StagedPages, rseq: Ranges
 ) -> Ranges:
     """Add the steps that give the chosen mappings exactly the process's pages. Returns the mappings."""
     done = []
     for window, own in sources.items():
         mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is window]))
-        table.add_each(Step.DROP, pid, (window.written.all() & mapped) - own, 0, window.shift)
+        table.add_each(RemapStep.DROP, pid, (window.written.all() & mapped) - own, 0, window.shift)
         for other, pages in sources.items():
             if other is not window:
-                table.add_each(Step.COPY, pid, pages & mapped, other.shift, window.shift)
+                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, window.shift)
         # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
-        table.add_each(Step.ZERO, pid, rseq & mapped, 0, window.shift)
+        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, window.shift)
         done.append(mapped)
     return Ranges.union(done)
 
 
-def _mark(table: StepTable, pid: int, mm: Any, homes: Mapping[int, Window]) -> None:
+def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, StagingMapping]) -> None:
     """Make criu premap the mappings that start at `homes`, by calls that our library recognises."""
     entries = []
     for vma in mm.vmas:
@@ -132,16 +136,16 @@ def _mark(table: StepTable, pid: int, mm: Any, homes: Mapping[int, Window]) -> N
         size = vma.end - vma.start
         pad = huge_page_bytes() if size >= huge_page_bytes() else 0
         if pad:
-            entries += _marked(vma, pad, 0, table.add(Step.PAD, pid, vma.start, 0, pad))
-        entries += _marked(
-            vma, size, vma.madv, table.add(Step.MOVE, pid, vma.start + window.shift, 0, size, pad)
+            entries += _marked_entries(vma, pad, 0, table.add(RemapStep.PAD, pid, vma.start, 0, pad))
+        entries += _marked_entries(
+            vma, size, vma.madv, table.add(RemapStep.MOVE, pid, vma.start + window.shift, 0, size, pad)
         )
     before = len(mm.vmas)
     mm.vmas.extend(entries)
     del mm.vmas[:before]
 
 
-def _marked(vma: Any, size: int, madv: int, step: int) -> list[Any]:
+def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
     """criu premaps a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
     vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no entry of the parent
     (check_cow_vmas), and mmap fails unless our library answers."""

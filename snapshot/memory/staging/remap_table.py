@@ -24,7 +24,7 @@ _MOST_ROWS = 1 << 24
 """criu maps the table before its size is known. Unused rows cost nothing."""
 
 
-class AdoptionFailedError(CwError):
+class RemapFailedError(CwError):
     """The restored processes could not take over the memory that was sent ahead: {why}. They never ran.
 
     Fix: check that the machine has enough memory; if it has, report it with criu's log.
@@ -34,7 +34,7 @@ class AdoptionFailedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class Step(IntEnum):
+class RemapStep(IntEnum):
     """Addresses are criu's unless they are called the job's."""
 
     WINDOW = 1
@@ -60,7 +60,7 @@ def huge_page_bytes() -> int:
     return PAGE_SIZE * (PAGE_SIZE // 8)
 
 
-class StepTable:
+class RemapTable:
     """Steps take effect at :meth:`publish`."""
 
     def __init__(self) -> None:
@@ -71,14 +71,14 @@ class StepTable:
     def close(self) -> None:
         os.close(self.fd)
 
-    def add(self, kind: Step, pid: int, source: int, target: int, size: int, detail: int = 0) -> int:
+    def add(self, kind: RemapStep, pid: int, source: int, target: int, size: int, detail: int = 0) -> int:
         """Returns the step's index."""
         self._waiting.append((kind, pid, source, target, size, detail))
-        self._tasks += kind is Step.TASK
+        self._tasks += kind is RemapStep.TASK
         self._count += 1
         return self._count - 1
 
-    def add_each(self, kind: Step, pid: int, ranges: Ranges, source: int, target: int) -> None:
+    def add_each(self, kind: RemapStep, pid: int, ranges: Ranges, source: int, target: int) -> None:
         """Add a step for each range; `source` and `target` are added to its start."""
         if ranges:
             starts = ranges.starts
@@ -90,7 +90,7 @@ class StepTable:
 
     def publish(self) -> None:
         if self._count >= _MOST_ROWS:
-            raise AdoptionFailedError(why=f"it is scattered over {self._count} pieces")
+            raise RemapFailedError(why=f"it is scattered over {self._count} pieces")
         os.ftruncate(self.fd, (_MOST_ROWS if self._count else 1) * _ROW_BYTES)
         with open(self.fd, "wb", closefd=False) as file:
             file.seek((1 + self._published) * _ROW_BYTES)
@@ -111,8 +111,8 @@ class StepTable:
         _, _, settled, failed, error, _ = self._row(0)
         if failed:
             kind, pid, _, _, size, _ = self._row(failed)
-            raise AdoptionFailedError(
-                why=os.strerror(error), evidence=[f"pid {pid}: {Step(kind).name} of {size} bytes"]
+            raise RemapFailedError(
+                why=os.strerror(error), evidence=[f"pid {pid}: {RemapStep(kind).name} of {size} bytes"]
             )
         if complete and settled != self._tasks:
-            raise AdoptionFailedError(why=f"only {settled} of {self._tasks} did so")
+            raise RemapFailedError(why=f"only {settled} of {self._tasks} did so")

@@ -18,18 +18,18 @@ from typing import Any
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns, socket_peers
-from cw_snapshot.snapshot.network.nccl.control import NcclRanks, Status, settings_of
+from cw_snapshot.snapshot.network.nccl.control import NcclRanks, NcclStatus, settings_of
 
-_NO_NICS = "^lo,docker,virbr"
+_DEFAULT_NIC_FILTER = "^lo,docker,virbr"
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER: no socket stays in TIME_WAIT, on a port that a restore may need."""
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class BootstrapGroup:
     """Ranks that have one network namespace and one bootstrap address."""
 
-    statuses: Sequence[Status]
+    statuses: Sequence[NcclStatus]
     address: str
     listeners: Mapping[str, tuple[str, int]]
     """By NIC; that at `address` has the empty name, and is missing if the address is gone."""
@@ -45,7 +45,7 @@ class Site:
             "binds": all("address" in status for status in self.statuses),
         }
 
-    def reached(self, targets: Mapping[str, Sequence[Any]], patience: timedelta) -> list[str]:
+    def reachable_nics(self, targets: Mapping[str, Sequence[Any]], patience: timedelta) -> list[str]:
         """The NICs whose target answers: an address, a port and a token."""
 
         def answers(nic: str) -> bool:
@@ -63,13 +63,13 @@ class Site:
     def bind(self, nic: str) -> None:
         """From now on the ranks' new communicators listen there."""
         ranks = NcclRanks(status["pid"] for status in self.statuses if "address" in status)
-        ranks.tell(f"bind {self.listeners[nic][0]}" if nic else "bind")
+        ranks.send(f"bind {self.listeners[nic][0]}" if nic else "bind")
 
 
 @contextmanager
-def listening(statuses: Sequence[Status]) -> Iterator[list[Site]]:
+def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
     """The sites of a tree. Ranks with a link-local address are in none: it means nothing without its NIC."""
-    alike: dict[tuple[int, str], list[Status]] = defaultdict(list)
+    alike: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
     for status in statuses:
         with suppress(ValueError):
             if status["comms"] and not (address := ip_address(_bootstrap_address(status))).is_link_local:
@@ -78,7 +78,7 @@ def listening(statuses: Sequence[Status]) -> Iterator[list[Site]]:
         yield [_listen(ranks, address, stack) for (_, address), ranks in alike.items()]
 
 
-def _bootstrap_address(status: Status) -> str:
+def _bootstrap_address(status: NcclStatus) -> str:
     """An older library doesn't tell. But NCCL keeps several listeners there for each communicator."""
     if "address" in status:
         return str(status["address"])
@@ -86,14 +86,14 @@ def _bootstrap_address(status: Status) -> str:
     return next((a for a, _ in found.most_common() if not ip_address(a).is_unspecified), "")
 
 
-def _listen(statuses: Sequence[Status], address: str, stack: ExitStack) -> Site:
+def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> BootstrapGroup:
     settings, token, doors = settings_of(statuses[0]), secrets.token_hex(8), {}
-    allowed = settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _NO_NICS
+    allowed = settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _DEFAULT_NIC_FILTER
     with netns.network_of(statuses[0]["pid"]):
         wanted = {"": address}
         for nic, addresses in netns.addresses().items():
             of_family = [one for one in addresses if (":" in one) == (":" in address)]
-            if of_family and netns.is_chosen(allowed, nic):
+            if of_family and netns.matches_ifname(allowed, nic):
                 wanted[nic] = of_family[0]
         for nic, one in wanted.items():
             with suppress(OSError):
@@ -107,7 +107,9 @@ def _listen(statuses: Sequence[Status], address: str, stack: ExitStack) -> Site:
     thread.start()
     stack.callback(thread.join)
     stack.callback(stop.shutdown, socket.SHUT_WR)
-    return Site(statuses, address, {nic: door.getsockname()[:2] for nic, door in doors.items()}, token)
+    return BootstrapGroup(
+        statuses, address, {nic: door.getsockname()[:2] for nic, door in doors.items()}, token
+    )
 
 
 def _serve(doors: Sequence[socket.socket], token: str, stopped: socket.socket) -> None:

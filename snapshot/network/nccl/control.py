@@ -15,7 +15,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.network.nccl import plugin_control
 
-Status = dict[str, Any]
+NcclStatus = dict[str, Any]
 
 _KIND = "nccl"
 _ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
@@ -46,7 +46,7 @@ class NcclFailedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def checked(answer: Status) -> Status:
+def validate_status(answer: NcclStatus) -> NcclStatus:
     """A job can answer anything, and parts of its answer go into commands to other processes.
 
     :raises ValueError: it is no status of ours.
@@ -69,7 +69,7 @@ def checked(answer: Status) -> Status:
     raise ValueError("its answer is not that of a libcwnccl.so which this version knows")
 
 
-def settings_of(status: Status) -> Mapping[str, str]:
+def settings_of(status: NcclStatus) -> Mapping[str, str]:
     """NCCL's variables in a process. An older library doesn't tell: then those that it started with."""
     if "settings" in status:
         return dict(status["settings"])
@@ -90,28 +90,28 @@ class NcclRanks:
                 owners.setdefault(name, pid)
         self.pids = list(owners.values())
 
-    def tell(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[Status]:
+    def send(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[NcclStatus]:
         """Send a command to all, each with its own NAME=VALUE words.
 
         :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
         """
         return [
-            _ask(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
+            _request(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
             for pid, own in zip(self.pids, values or [{}] * len(self.pids), strict=True)
         ]
 
-    def tell_each(self, command: str) -> list[Status]:
-        """As :meth:`tell`, but one that fails has the state `silent`, or `gone` if it has exited."""
-        return [_try(pid, command) for pid in self.pids]
+    def try_send(self, command: str) -> list[NcclStatus]:
+        """As :meth:`send`, but one that fails has the state `silent`, or `gone` if it has exited."""
+        return [_try_request(pid, command) for pid in self.pids]
 
     @contextmanager
-    def renewed(self, every: timedelta) -> Iterator[None]:
+    def lease_renewed(self, every: timedelta) -> Iterator[None]:
         """Keep their lease from running out."""
         over = threading.Event()
 
         def renew() -> None:
             while not over.wait(every.total_seconds()):
-                self.tell_each("renew")
+                self.try_send("renew")
 
         thread = threading.Thread(target=renew, name="lease", daemon=True)
         thread.start()
@@ -121,11 +121,11 @@ class NcclRanks:
             over.set()
             thread.join()
 
-    def up(self, limit: timedelta) -> list[Status]:
+    def resume(self, limit: timedelta) -> list[NcclStatus]:
         """Let all continue, with new communicators if need be. Returns the statuses of those that don't."""
-        left: list[Status] = [{"pid": pid} for pid in self.pids]
+        left: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
         for _ in polls(limit):
-            left = [s for old in left if (s := _try(old["pid"], "resume"))["state"] != "running"]
+            left = [s for old in left if (s := _try_request(old["pid"], "resume"))["state"] != "running"]
             states = {status["state"] for status in left}
             if "lost" in states or states <= {"gone"}:
                 break
@@ -138,21 +138,21 @@ class NcclRanks:
 
         The tables are those of an :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
         """
-        self.tell(
+        self.send(
             "move",
             [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
             * len(self.pids),
         )
         for pid in self.pids:
-            if plugin_control.ask(pid, "quiesce") is not None:
-                plugin_control.ask(pid, "resume")  # finds this node's NICs
+            if plugin_control.request(pid, "quiesce") is not None:
+                plugin_control.request(pid, "resume")  # finds this node's NICs
 
 
 def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
     return {"/".join(old.rsplit(":", 1)): new for old, new in endpoints.items()}
 
 
-def described(statuses: Iterable[Status]) -> list[str]:
+def describe_statuses(statuses: Iterable[NcclStatus]) -> list[str]:
     return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
 
 
@@ -165,20 +165,20 @@ def polls(limit: timedelta) -> Iterator[None]:
         yield
 
 
-def _try(pid: int, line: str) -> Status:
+def _try_request(pid: int, line: str) -> NcclStatus:
     try:
-        return _ask(pid, line)
+        return _request(pid, line)
     except NcclFailedError as error:
         state = "silent" if plugin_control.control_socket(pid, _KIND) else "gone"
         return {"pid": pid, "state": state, "why": error.fields["why"]}
 
 
-def _ask(pid: int, line: str) -> Status:
+def _request(pid: int, line: str) -> NcclStatus:
     try:
-        answer = plugin_control.ask(pid, line, kind=_KIND)
+        answer = plugin_control.request(pid, line, kind=_KIND)
         if answer is None:
             raise ValueError("it has exited")
-        return {**checked(answer), "pid": pid}
+        return {**validate_status(answer), "pid": pid}
     except CwError as error:
         raise NcclFailedError(pid=pid, why=error.fields["why"]) from error
     except ValueError as error:

@@ -26,9 +26,9 @@ from cw_snapshot.errors import CwError
 _ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
 """Flags, inode, name and kind in /proc/net/unix (proc_net(5)), where other names may hold any bytes."""
 _LISTENS = b"00010000"
-_LARGEST = 4 << 20
+_MAX_ANSWER_BYTES = 4 << 20
 """Size limit of an answer in bytes: about 30,000 lanes."""
-_DEEPEST = 8
+_MAX_ANSWER_DEPTH = 8
 _UCRED = struct.Struct("iII")
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -79,7 +79,7 @@ def _sockets(pid: int) -> Iterator[str]:
                 yield target[8:-1]
 
 
-def ask(
+def request(
     pid: int, line: str, patience: timedelta = timedelta(seconds=5), *, kind: str = "net"
 ) -> dict[str, Any] | None:
     """Send one command to the plugin of a process; None when it has none.
@@ -134,8 +134,8 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
         connection.settimeout(left)
         piece, end, _ = connection.recv(1 << 16).partition(b"\n")
         data += piece
-        if len(data) > _LARGEST:
-            raise ValueError(f"it sent more than {_LARGEST >> 20} MiB")
+        if len(data) > _MAX_ANSWER_BYTES:
+            raise ValueError(f"it sent more than {_MAX_ANSWER_BYTES >> 20} MiB")
         if end or not piece:
             return bytes(data)
     raise TimeoutError("timed out")
@@ -143,7 +143,7 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
 
 def parse_answer(line: bytes) -> dict[str, Any]:
     """:raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's."""
-    too_deep = ValueError(f"it sent JSON nested more than {_DEEPEST} deep")
+    too_deep = ValueError(f"it sent JSON nested more than {_MAX_ANSWER_DEPTH} deep")
     try:
         answer = json.loads(line)
     except RecursionError:
@@ -153,7 +153,7 @@ def parse_answer(line: bytes) -> dict[str, Any]:
     if not isinstance(answer, dict):
         raise ValueError("what it sent is not a JSON object")
     level: list[Any] = [answer]
-    for _ in range(_DEEPEST):
+    for _ in range(_MAX_ANSWER_DEPTH):
         inside = (item for one in level for item in (one.values() if isinstance(one, dict) else one))
         level = [item for item in inside if isinstance(item, dict | list)]
     if level:

@@ -130,7 +130,7 @@ def remove(name: str) -> None:
     install(name, {})
 
 
-def spare(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
+def exempt_port(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
     """Exempt a port from every job's table here. Call it before dialling another node's agent or worker:
     that node's address may be one that a restored job once had."""
     for family, name in nft.tables():

@@ -12,7 +12,7 @@ from typing import Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import conntrack
-from cw_snapshot.snapshot.network.addresses import from_words, plain, to_words
+from cw_snapshot.snapshot.network.addresses import from_words, to_words, unmapped
 from cw_snapshot.snapshot.network.translation import route_records
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
@@ -33,7 +33,7 @@ class UntraceableConnectionError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def ends(flow: Flow) -> conntrack.Ends:
+def conntrack_ends(flow: Flow) -> conntrack.Endpoints:
     """The source and destination of its outgoing packets."""
     return ip_address(flow.local), flow.local_port, ip_address(flow.remote), flow.remote_port
 
@@ -45,15 +45,15 @@ def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
     """
     try:
         if incoming:
-            found = conntrack.answers(_PROTOCOLS[flow.kind], conntrack.reverse(ends(flow)))
+            found = conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack.reverse(conntrack_ends(flow)))
         else:
-            found = conntrack.reverse(conntrack.answers(_PROTOCOLS[flow.kind], ends(flow)))
+            found = conntrack.reverse(conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack_ends(flow)))
     except conntrack.ConntrackError as error:
         raise UntraceableConnectionError(flow=flow, why=error) from error
     return Flow(flow.kind, str(found[0]), found[1], str(found[2]), found[3])
 
 
-class Wire:
+class AddressResolver:
     """Resolves the connections of the tree that a process belongs to."""
 
     def __init__(self, pid: int) -> None:
@@ -74,56 +74,56 @@ class Wire:
 
 
 def flow_of(told: Mapping[str, Any]) -> Flow:
-    """Parse a TCP or UDP socket of :func:`on_the_wire`. Without a peer, its remote port is 0."""
+    """Parse a TCP or UDP socket of :func:`rewrite_to_real`. Without a peer, its remote port is 0."""
     local, _, local_port = told["local"].rpartition(":")
     remote, _, remote_port = told["remote"].rpartition(":")
     return Flow(told["kind"], local, int(local_port), remote, int(remote_port or 0))
 
 
 def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
-    """A running tree's sockets, in the form of :func:`on_the_wire`, with their real remote addresses."""
-    wire, found = Wire(root_pid), [dict(told) for told in sockets]
+    """A running tree's sockets, in the form of :func:`rewrite_to_real`, with their real remote addresses."""
+    wire, found = AddressResolver(root_pid), [dict(told) for told in sockets]
     for told in found:
         if told["kind"] in _PROTOCOLS and (flow := flow_of(told)).remote_port:
             told["remote"] = f"{wire.remote(flow)}:{flow.remote_port}"
     return found
 
 
-def as_dumped(folder: Path) -> Path:
-    """The folder in which :func:`on_the_wire` keeps the original files.img if it changes anything."""
+def original_images(folder: Path) -> Path:
+    """The folder in which :func:`rewrite_to_real` keeps the original files.img if it changes anything."""
     return folder.with_name(f"{folder.name}.as-dumped")
 
 
-def on_the_wire(folder: Path, root_pid: int) -> list[dict[str, Any]]:
+def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     """Rewrite the remote addresses in a tree's fresh images to the real ones. Call it once for each dump.
 
     :returns: its TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
     :raises UntraceableConnectionError: nothing changed.
     """
-    wire, found, changed = Wire(root_pid), [], False
+    wire, found, changed = AddressResolver(root_pid), [], False
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for isk in (entry.isk for entry in entries if entry.HasField("isk")):
         local, seen = from_words(isk.src_addr), from_words(isk.dst_addr)
         if local is None or (kind := _KINDS.get(isk.proto)) is None:
             continue
         state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""
-        told = {"kind": kind, "state": state, "local": f"{plain(local)}:{isk.src_port}", "remote": ""}
+        told = {"kind": kind, "state": state, "local": f"{unmapped(local)}:{isk.src_port}", "remote": ""}
         if seen is not None and isk.dst_port:
-            flow = Flow(kind, str(plain(local)), isk.src_port, str(plain(seen)), isk.dst_port)
+            flow = Flow(kind, str(unmapped(local)), isk.src_port, str(unmapped(seen)), isk.dst_port)
             real = wire.remote(flow)
             told["remote"] = f"{real}:{isk.dst_port}"
             if real != flow.remote:
-                isk.dst_addr[:] = to_words(ip_address(real if plain(seen) == seen else f"::ffff:{real}"))
+                isk.dst_addr[:] = to_words(ip_address(real if unmapped(seen) == seen else f"::ffff:{real}"))
                 changed = True
         found.append(told)
     if changed:
-        as_dumped(folder).mkdir(mode=0o700, exist_ok=True)
-        shutil.copy(folder / "files.img", as_dumped(folder))
+        original_images(folder).mkdir(mode=0o700, exist_ok=True)
+        shutil.copy(folder / "files.img", original_images(folder))
         images.store(folder / "files.img", entries)
     return found
 
 
-def settle(folder: Path, root_pid: int) -> None:
+def rewrite_if_migrated(folder: Path, root_pid: int) -> None:
     """Give a take's images real addresses if the job has moved, so that no restore needs its history."""
-    if Wire(root_pid).translates:
-        on_the_wire(folder, root_pid)
+    if AddressResolver(root_pid).translates:
+        rewrite_to_real(folder, root_pid)

@@ -12,13 +12,13 @@ from pathlib import Path
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.native import program, with_library
 from cw_snapshot.snapshot.network.translation import route_records, route_rules
-from cw_snapshot.snapshot.network.translation.route_records import Record
+from cw_snapshot.snapshot.network.translation.route_records import RouteRecord
 
 _ANSWER_SECONDS = 15
 """Longer than cw-routes waits for another client."""
 
 
-class Holder:
+class RouteHolder:
     """The holder for a tree's folder, which the caller has locked. Raises OSError and NftError."""
 
     def __init__(self, folder: Path) -> None:
@@ -27,7 +27,7 @@ class Holder:
         self.table = f"cw-routes-{folder.name.partition('-')[2]}"
         self._owned = f"{self.table}-held"
 
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         with socket.socket(socket.AF_UNIX) as client:
             client.setblocking(False)
             try:
@@ -39,7 +39,7 @@ class Holder:
 
     def start(self) -> None:
         """Start it unless it runs."""
-        if self.runs():
+        if self.is_running():
             return
         self._socket.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX) as listener, ExitStack() as opened:
@@ -57,7 +57,7 @@ class Holder:
         if done.returncode:
             raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
 
-    def _ask(self, commands: str) -> bool:
+    def _send(self, commands: str) -> bool:
         """Whether it has applied them."""
         with suppress(FileNotFoundError, ConnectionError), socket.socket(socket.AF_UNIX) as client:
             client.settimeout(_ANSWER_SECONDS)
@@ -66,24 +66,24 @@ class Holder:
             return client.recv(64) == b"ok"
         return False
 
-    def install(self, record: Record) -> None:
+    def install(self, record: RouteRecord) -> None:
         """Make both tables match a record. Where owned tables don't exist, the plain one does the work."""
         # One at a time: a packet can slip between the old and new chains of a table that is replaced.
-        if not self._ask(route_rules.rules(self._owned, record, owned=True)):
-            self._ask(f"delete table inet {self._owned}\n")
-        if not self._ask(plain := route_rules.rules(self.table, record)):
+        if not self._send(route_rules.rules(self._owned, record, owned=True)):
+            self._send(f"delete table inet {self._owned}\n")
+        if not self._send(plain := route_rules.rules(self.table, record)):
             nft.apply(plain)
 
-    def mend(self, record: Record) -> None:
+    def repair(self, record: RouteRecord) -> None:
         """Bring back a holder that was killed or a table that was flushed, without touching the other."""
-        if not self.runs():
+        if not self.is_running():
             self.start()
-            self._ask(route_rules.rules(self._owned, record, owned=True))
+            self._send(route_rules.rules(self._owned, record, owned=True))
         if ("inet", self.table) not in nft.tables():
             nft.apply(route_rules.rules(self.table, record))
 
     def remove(self) -> None:
         """Remove the tables, the holder and the folder."""
-        self.install(Record())
-        self._ask("")
+        self.install(RouteRecord())
+        self._send("")
         shutil.rmtree(self._folder, ignore_errors=True)

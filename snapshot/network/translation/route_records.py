@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import nft
 
-HOME = Path("/run/cw-snapshot-routes")
+RECORDS_FOLDER = Path("/run/cw-snapshot-routes")
 """One folder for each tree: NETWORK-INIT-STARTTIME. Like the tables, it does not outlive a boot."""
 
 
@@ -43,7 +43,7 @@ class Redirect(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RouteRecord:
     """Everything from which a tree's tables are made."""
 
     flows: tuple[tuple[Flow, str], ...] = ()
@@ -68,7 +68,7 @@ class Record:
         return {"version": 1, **{part.name: getattr(self, part.name) for part in fields(self)}}
 
     @classmethod
-    def from_json(cls, told: dict[str, Any]) -> Record:
+    def from_json(cls, told: dict[str, Any]) -> RouteRecord:
         return cls(
             tuple((Flow(*flow), wire) for flow, wire in told["flows"]),
             tuple(Redirect(*each) for each in told["aliases"]),
@@ -83,7 +83,7 @@ def folder_of(init: int) -> Path | None:
     """The folder for the tree below a cw-init; None if that has exited."""
     with suppress(procfs.ProcessGoneError):
         if (stat := procfs.read_stat(init)).state not in "ZX":
-            return HOME / f"{nft.network()}-{init}-{stat.starttime}"
+            return RECORDS_FOLDER / f"{nft.network_namespace()}-{init}-{stat.starttime}"
     return None
 
 
@@ -92,34 +92,34 @@ def init_of(folder: Path) -> int:
     return int(folder.name.split("-")[1])
 
 
-def lives(folder: Path) -> bool:
+def tree_is_alive(folder: Path) -> bool:
     """Whether its tree does."""
     return folder_of(init_of(folder)) == folder
 
 
 def folders() -> list[Path]:
     """Those of our network namespace."""
-    return sorted(HOME.glob(f"{nft.network()}-*"))
+    return sorted(RECORDS_FOLDER.glob(f"{nft.network_namespace()}-*"))
 
 
-def read(folder: Path) -> Record:
+def read(folder: Path) -> RouteRecord:
     """A tree's record; empty if it has none."""
     try:
-        return Record.from_json(json.loads((folder / "record").read_bytes()))
+        return RouteRecord.from_json(json.loads((folder / "record").read_bytes()))
     except FileNotFoundError:
-        return Record()
+        return RouteRecord()
 
 
-def write(folder: Path, record: Record) -> None:
+def write(folder: Path, record: RouteRecord) -> None:
     """Replace a tree's record atomically."""
     (folder / "record.new").write_text(json.dumps(record.to_json()))
     (folder / "record.new").replace(folder / "record")
 
 
-def of_process(pid: int) -> Record:
+def of_process(pid: int) -> RouteRecord:
     """The record of the tree that a process belongs to."""
     with suppress(procfs.ProcessGoneError):
         for folder in folders():
-            if init_of(folder) in (pid, *procfs.ancestors(pid)) and lives(folder):
+            if init_of(folder) in (pid, *procfs.ancestors(pid)) and tree_is_alive(folder):
                 return read(folder)
-    return Record()
+    return RouteRecord()

@@ -11,19 +11,19 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.network.translation.route_records import Flow, Record, Redirect
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteRecord
 
 _DONE, _LATE = "0xc7600000", "0xc7700000"
-_HAS = "meta mark & 0xfff00000 =="
+_MARK_IS = "meta mark & 0xfff00000 =="
 _SKIP_MARKED = f"meta mark & 0xffe00000 == {_DONE} accept"
 _CLEAR = "meta mark set meta mark & 0x000fffff"
 _CHAINS = {
     "untrack": ("filter hook output priority -310", ""),
     "leave": ("route hook output priority 310", _SKIP_MARKED),
-    "left": ("route hook output priority 311", f"{_HAS} {_DONE} {_CLEAR}"),
+    "left": ("route hook output priority 311", f"{_MARK_IS} {_DONE} {_CLEAR}"),
     "fence": ("filter hook prerouting priority -311", ""),
     "arrive": ("filter hook prerouting priority -310", _SKIP_MARKED),
-    "arrived": ("filter hook prerouting priority -309", f"{_HAS} {_DONE} {_CLEAR}"),
+    "arrived": ("filter hook prerouting priority -309", f"{_MARK_IS} {_DONE} {_CLEAR}"),
     "late": ("filter hook input priority -310", ""),
     "dial": ("nat hook output priority -110", ""),
     **{name: (hook, "") for name, hook in old_addresses.VIEW_CHAINS.items()},
@@ -39,7 +39,7 @@ def removal(name: str, *, owned: bool = False) -> str:
     return f"add table inet {name}{' { flags owner ; }' if owned else ''}\ndelete table inet {name}\n"
 
 
-def rules(name: str, record: Record, *, owned: bool = False) -> str:
+def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
     """The nft commands that recreate the table, or delete it if the record is empty.
 
     :param owned: only the process that applies them can change or flush it (Linux 5.12, nft 0.9.9).
@@ -49,39 +49,43 @@ def rules(name: str, record: Record, *, owned: bool = False) -> str:
     lines = ["flags owner"] if owned else []
     chains: dict[str, list[str]] = defaultdict(list)
     for version in (4, 6):
-        lines += _Family(version, record, chains).sets
+        lines += _FamilyRules(version, record, chains).sets
     for chain, found in chains.items():
         hook, first = _CHAINS[chain]
         lines += [f"chain {chain} {{ type {hook}", first, *found, "}"]
     return removal(name, owned=owned) + "\n".join([f"table inet {name} {{", *lines, "}\n"])
 
 
-def trial(name: str) -> str:
+def probe_rules(name: str) -> str:
     """Commands that change nothing, but load the kernel modules that a table needs or fail without them."""
     old, new = "192.0.2.1", "192.0.2.2"  # RFC 5737
-    record = Record(((Flow("tcp", old, 1, old, 1), new),), redirects=(Redirect("tcp", old, 1, new),))
+    record = RouteRecord(((Flow("tcp", old, 1, old, 1), new),), redirects=(Redirect("tcp", old, 1, new),))
     return rules(name, record) + f"delete table inet {name}\n"
 
 
-class _Family:
+class _FamilyRules:
     """Makes the sets of one IP version, and adds its rules to `chains`."""
 
-    def __init__(self, version: int, record: Record, chains: dict[str, list[str]]) -> None:
+    def __init__(self, version: int, record: RouteRecord, chains: dict[str, list[str]]) -> None:
         self._version, self._record, self._chains = version, record, chains
         self._ip = ip = "ip" if version == 4 else "ip6"
         self.sets: list[str] = []
-        fenced: list[Flow] = [flow.to(a) for flow, *both in record.fenced for a in both if self._has(a)]
+        fenced: list[Flow] = [flow.to(a) for flow, *both in record.fenced for a in both if self._in_family(a)]
         if fenced:
             listed = self._declare("fenced", {flow[1:]: "" for flow in fenced})
             chains["fence"].append(f"{self._incoming('tcp')} {listed} drop")
         self._connections("tcp", "conns")  # criu_cow_c/base/connections.h knows this name
         self._connections("udp", "datagrams")
         self._redirects()
-        if aliases := [alias for alias in record.aliases if self._has(alias.to)]:
-            self._leave("aliases", f"{ip} daddr . udp dport", {(a.address, a.port): a.to for a in aliases})
-            self._arrive("aliases", f"{ip} saddr . udp sport", (((a.to, a.port), a.address) for a in aliases))
+        if aliases := [alias for alias in record.aliases if self._in_family(alias.to)]:
+            self._translate_outgoing(
+                "aliases", f"{ip} daddr . udp dport", {(a.address, a.port): a.to for a in aliases}
+            )
+            self._translate_incoming(
+                "aliases", f"{ip} saddr . udp sport", (((a.to, a.port), a.address) for a in aliases)
+            )
 
-    def _has(self, address: str) -> bool:
+    def _in_family(self, address: str) -> bool:
         return (":" in address) == (self._version == 6)
 
     def _incoming(self, kind: str) -> str:
@@ -100,19 +104,23 @@ class _Family:
         return f"@{name}"
 
     def _connections(self, kind: str, name: str) -> None:
-        if flows := [(f, wire) for f, wire in self._record.flows if f.kind == kind and self._has(wire)]:
+        if flows := [(f, wire) for f, wire in self._record.flows if f.kind == kind and self._in_family(wire)]:
             key = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
             listed = self._declare(name, {flow[1:]: "" for flow, _ in flows})
             self._chains["untrack"].append(f"{key} {listed} notrack")
-            self._leave(name, key, {flow[1:]: wire for flow, wire in flows})
-            self._arrive(name, self._incoming(kind), ((f.to(w)[1:], f.remote) for f, w in flows), "notrack")
+            self._translate_outgoing(name, key, {flow[1:]: wire for flow, wire in flows})
+            self._translate_incoming(
+                name, self._incoming(kind), ((f.to(w)[1:], f.remote) for f, w in flows), "notrack"
+            )
 
-    def _leave(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
+    def _translate_outgoing(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
         listed = self._declare(f"{name}_out", wires)
         self._chains["leave"].append(f"{self._ip} daddr set {key} map {listed} {_CLEAR} | {_DONE} accept")
         self._chains.setdefault("left", [])
 
-    def _arrive(self, name: str, key: str, seen: Iterable[tuple[_Key, str]], also: str = "") -> None:
+    def _translate_incoming(
+        self, name: str, key: str, seen: Iterable[tuple[_Key, str]], also: str = ""
+    ) -> None:
         early = dict(seen)
         # Routing drops a packet whose source is one of our own addresses, so those get theirs afterwards.
         late = {wire: early.pop(wire) for wire in list(early) if early[wire] in self._record.here}
@@ -128,11 +136,11 @@ class _Family:
             listed = self._declare(f"{name}_ours", dict.fromkeys(late, ""))
             self._chains["arrive"].append(f"{key} {listed} {also} {_CLEAR} | {_LATE} accept")
             listed = self._declare(f"{name}_late", late)
-            self._chains["late"].append(f"{_HAS} {_LATE} {rewrite} {listed} {_CLEAR}")
+            self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {listed} {_CLEAR}")
 
     def _redirects(self) -> None:
         record = self._record
-        redirects = [each for each in record.redirects if self._has(each.to)]
+        redirects = [each for each in record.redirects if self._in_family(each.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
         local = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
         if direct := ", ".join(sorted({r.address for r in redirects if (r.kind, r.to, r.port) in local})):
@@ -140,7 +148,7 @@ class _Family:
             self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
         old = {each.address for each in (*redirects, *record.aliases)} | set(record.retired)
-        if dialled := sorted(filter(self._has, old)):
+        if dialled := sorted(filter(self._in_family, old)):
             # Even an empty chain keeps the kernel translating connections that were redirected earlier.
             self._chains["dial"] += [old_addresses.port_rule(self._ip, each) for each in redirects]
             for chain, rule in old_addresses.view_rules(self._ip, dialled).items():

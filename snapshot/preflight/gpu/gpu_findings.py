@@ -14,14 +14,15 @@ from pathlib import Path
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks
 from cw_snapshot.snapshot.gpu.access import may_open
-from cw_snapshot.snapshot.gpu.backend import Needs
+from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import breaks_a_restore
-from cw_snapshot.snapshot.gpu.inventory import Gpu
+from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
 from cw_snapshot.snapshot.metadata import describe
-from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE, ProcessFacts
+from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
 _UVM = "/dev/nvidia-uvm"
@@ -33,8 +34,8 @@ _HEARTBEAT_SECONDS = 480
 """torch's default (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
 _CALL_SECONDS = 600
 """torch's default timeout of an NCCL call, whose clock starts before the call waits for a take."""
-_START = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/guides/gpu.md names"
-_BYSTANDER = (
+_START_FIX = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/guides/gpu.md names"
+_NON_CUDA_FIX = (
     "end processes that only monitor the GPUs; if one has inherited the files from such a process, start it "
     "with `spawn` or `forkserver`"
 )
@@ -48,7 +49,7 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int = 0) -> list[Finding]:
+def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0) -> list[Finding]:
     """Findings about known failures of processes that use GPUs.
 
     :param gpus: the job's own, with its own memory.
@@ -57,7 +58,7 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int
     pids = CudaBackend.find(facts)
     using = [one for one in facts if one.member.pid in pids]
     copied = sum(gpu.used for gpu in gpus)
-    found = [finding for one in using for finding in _about_process(one, gpus, copied)]
+    found = [finding for one in using for finding in _check_process(one, gpus, copied)]
     found += [
         _refuse(
             "gpu-mig",
@@ -79,7 +80,7 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int
             )
         )
     if pids and copied:
-        found.append(about_memory(copied, rewritable, cgroups.memory_of(pids)))
+        found.append(check_host_memory(copied, rewritable, cgroups.memory_of(pids)))
     found.append(
         Finding(
             GPU_CODE + "-untested",
@@ -91,14 +92,14 @@ def findings(facts: Sequence[ProcessFacts], gpus: Sequence[Gpu], rewritable: int
     return found
 
 
-def about_driver() -> Iterator[Finding]:
+def check_driver() -> Iterator[Finding]:
     """Check whether the driver can checkpoint at all."""
-    why, fix = CudaBackend.lacking(Needs.CHECKPOINTS)
+    why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
     if why:
         yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
 
 
-def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Finding]:
+def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]) -> list[Finding]:
     """Findings about device files that the driver won't close, because it does not know these processes.
 
     :param pids: processes that have a GPU open but don't use CUDA.
@@ -115,13 +116,13 @@ def bystanders(facts: Sequence[ProcessFacts], pids: Collection[int]) -> list[Fin
                 "gpu-inherited",
                 "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
                 f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
-                forks.fix_for(one) if forked else _BYSTANDER,
+                forks.fix_for(one) if forked else _NON_CUDA_FIX,
             )
         )
     return found
 
 
-def _about_process(one: ProcessFacts, gpus: Sequence[Gpu], copied: int) -> Iterator[Finding]:
+def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> Iterator[Finding]:
     who = f"pid {one.member.pid} ({one.comm})"
     names = set()
     with suppress(procfs.ProcessGoneError):
@@ -137,14 +138,16 @@ def _about_process(one: ProcessFacts, gpus: Sequence[Gpu], copied: int) -> Itera
         )
     environment = _environment(one.member.pid)
     if any(name.startswith("pt_nccl") for name in names):
-        yield from _about_watchdog(environment, who, copied)
-    if any("/libnccl.so" in m.name for m in one.mappings) and (wrong := breaks_a_restore(environment)):
+        yield from _check_watchdog(environment, who, copied)
+    if any("/libnccl.so" in m.name for m in one.mappings) and (
+        wrong := settings_that_break_restore(environment)
+    ):
         yield Finding(
             "nccl-environment",
             Severity.WARNING,
             "if the process uses NCCL after a restore, it may hang or mix up its data",
             f"{who} {', '.join(wrong)}",
-            _START,
+            _START_FIX,
         )
     if ipc := [name for name in one.files if name.startswith(_IPC)]:
         yield _refuse(
@@ -163,7 +166,7 @@ def _about_process(one: ProcessFacts, gpus: Sequence[Gpu], copied: int) -> Itera
         )
 
 
-def _contexts(one: ProcessFacts, gpus: Sequence[Gpu]) -> int:
+def _contexts(one: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
     """On how many GPUs a process works. The files only give a bound: CUDA opens idle GPUs too."""
     if any(gpu.pids for gpu in gpus):
         return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
@@ -172,11 +175,11 @@ def _contexts(one: ProcessFacts, gpus: Sequence[Gpu]) -> int:
 
 def _environment(pid: int) -> dict[str, str]:
     """The environment that a process started with."""
-    words = describe.words(procfs.PROC / str(pid) / "environ")
+    words = describe.read_proc_strings(procfs.PROC / str(pid) / "environ")
     return dict(word.split("=", 1) for word in words if "=" in word)
 
 
-def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
+def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
     """torch kills a process whose watchdog makes no progress, and in a take none of its threads does."""
     told = environment.get(_HEARTBEAT, "")
     limit = int(told) if told.isdigit() else _HEARTBEAT_SECONDS
@@ -187,7 +190,7 @@ def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
             Severity.WARNING,
             f"torch may kill the process after the pause, which can last {pause:.0f} s",
             f"{who} {_HEARTBEAT} is {limit}",
-            _START,
+            _START_FIX,
         )
     elif pause > _CALL_SECONDS:
         yield Finding(
@@ -199,7 +202,7 @@ def _about_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
         )
 
 
-def _may_serve(server: int, gpus: Sequence[Gpu]) -> bool:
+def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
     """A server has memory on its clients' GPUs, so a job that is alone on its own is no client."""
     doubtful = [gpu for gpu in gpus if gpu.pids is None or (gpu.pids and gpu.shared)]
     return bool(doubtful) and any(
@@ -230,7 +233,7 @@ def mps_server(
     return None
 
 
-def about_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
+def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
     """Whether the GPU memory fits into the host's. The driver copies all of it into the processes at once;
     their shadows share that copy, and free it as it is stored."""
     needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE

@@ -10,18 +10,18 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.network.nccl.control import Status
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_settings
 from cw_snapshot.snapshot.preflight.job import socket_findings
 
-_GO_WITH_THEM = {"nccl", "cuda-ipc"}
+_RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
 _CONNECTIONS = "too-many-connections"
 _STAYING_THREADS = ("NCCL BootstrapR", "NCCL IbAsync")
 """The root of a new unique id (NCCL's bootstrap.cc), and the thread that waits for a device's events
 (transport/net_ib), which our verbs library keeps away from the device."""
-_HIDDEN = "a library may reach NCCL past libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
-_TRACES = {
-    "/dev/shm/nccl-": ("nccl", "NCCL's shared memory is still in use", _HIDDEN),
+_BYPASS_FIX = "a library may reach NCCL past libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
+_LEFTOVERS = {
+    "/dev/shm/nccl-": ("nccl", "NCCL's shared memory is still in use", _BYPASS_FIX),
     "/dev/shm/cuda.shm.": (
         "cuda-ipc",
         "GPU memory or events are shared outside NCCL",
@@ -36,9 +36,9 @@ _TRACES = {
 }
 
 
-def before(findings: Sequence[Finding], statuses: Sequence[Status]) -> list[Finding]:
+def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus]) -> list[Finding]:
     """A tree's findings without those that should go with its communicators, and with the library's own."""
-    going = {s["pid"]: _GO_WITH_THEM | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
+    going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
 
     def goes(finding: Finding) -> bool:
         pid = re.match(r"pid (\d+)", finding.evidence)
@@ -58,7 +58,7 @@ def before(findings: Sequence[Finding], statuses: Sequence[Status]) -> list[Find
     return [*refused, *nccl_settings.findings(statuses), *(one for one in findings if not goes(one))]
 
 
-def about_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
+def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
     """:param avoided: the paths that are dead.
     :param unchecked: the members whose agents can't test theirs."""
     if avoided:
@@ -69,16 +69,16 @@ def about_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
         yield Finding("nccl-nic", Severity.WARNING, what, ", ".join(unchecked), "upgrade their agents")
 
 
-def left(tree: Tree) -> list[Finding]:
+def after_teardown(tree: Tree) -> list[Finding]:
     """Refusals for all that should have gone with the communicators."""
-    facts = forks.settled(tree)
+    facts = forks.wait_for_forked_children(tree)
     found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
     for one in facts:
         who = f"pid {one.member.pid} ({one.comm})"
         for name in sorted({*one.files, *(mapping.name for mapping in one.mappings)}):
             found += [
                 Finding(code, Severity.REFUSAL, what, f"{who} {name}", fix)
-                for start, (code, what, fix) in _TRACES.items()
+                for start, (code, what, fix) in _LEFTOVERS.items()
                 if name.startswith(start)
             ]
         threads: list[int] = []
@@ -89,6 +89,8 @@ def left(tree: Tree) -> list[Finding]:
                 name = procfs.read_stat(tid).comm
                 if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
                     what = "a thread of NCCL still runs"
-                    fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _HIDDEN
+                    fix = (
+                        "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _BYPASS_FIX
+                    )
                     found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
     return found

@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network.nccl.control import Status, settings_of
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus, settings_of
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
 """With its last communicator it unloads the net plugin, and then knows only the usual name (plugin/net.cc).
@@ -20,12 +20,12 @@ _UNLOADS_BY_DEFAULT = 22800
 _USUAL_PLUGIN = "libnccl-net.so"
 _RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
 """VERSION_STRING in NCCL's init.cc."""
-_BLOCK, _OVERLAP, _MOST_BLOCKS = 4 << 20, 64, 256
+_BLOCK, _OVERLAP, _MAX_BLOCKS = 4 << 20, 64, 256
 _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 """How a value begins that NCCL reads as above 0 (strtoll(3))."""
 
 
-def findings(statuses: Sequence[Status]) -> Iterator[Finding]:
+def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     releases: dict[tuple[str, int], int] = {}
     for status in statuses:
         who, settings = f"pid {status['pid']}", settings_of(status)
@@ -52,23 +52,27 @@ def findings(statuses: Sequence[Status]) -> Iterator[Finding]:
             )
 
 
-def at_a_start(environment: Mapping[str, str]) -> Iterator[Finding]:
+def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
     """The job has no NCCL yet whose version we could ask for."""
     name = "NCCL_NET_PLUGIN_REF_COUNT"
-    if _names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(environment.get(name, "")):
+    if _plugin_names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(
+        environment.get(name, "")
+    ):
         what = "NCCL 2.28 and 2.29 would forget the job's net plugin, so with them every take is refused"
         evidence = f"{name} is {environment.get(name, '')[:20] or 'unset'}"
         yield Finding("nccl-plugin", Severity.WARNING, what, evidence, f"start the job with {name}=1")
 
 
-def _why_unconnected(status: Status, settings: Mapping[str, str]) -> str:
+def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
     if not status.get("connects"):
         return "has an older libcwnccl.so"
     value = settings.get("NCCL_RUNTIME_CONNECT", "")
     return f"NCCL_RUNTIME_CONNECT is {value[:20] or 'unset'}" if not value or _POSITIVE.match(value) else ""
 
 
-def _lost_plugin(status: Status, settings: Mapping[str, str], releases: dict[tuple[str, int], int]) -> str:
+def _lost_plugin(
+    status: NcclStatus, settings: Mapping[str, str], releases: dict[tuple[str, int], int]
+) -> str:
     """The file of the net plugin that a process would lose, if any.
 
     :param releases: of the NCCL files that were read, by device and inode.
@@ -94,14 +98,14 @@ def _lost_plugin(status: Status, settings: Mapping[str, str], releases: dict[tup
     return plugin if loses else ""
 
 
-def _names(variable: str) -> list[str]:
+def _plugin_names(variable: str) -> list[str]:
     """Of the plugins in NCCL_NET_PLUGIN that NCCL would not find again."""
     named = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
     return [PurePosixPath(name).name for name in named]
 
 
 def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
-    names = _names(variable)
+    names = _plugin_names(variable)
     return next((str(path) for path in files if names and path.name.startswith(("libnccl-net", *names))), "")
 
 
@@ -129,7 +133,7 @@ def _release_of(pid: int, mapping: procfs.Mapping) -> int:
 def release_in(library: BinaryIO) -> int:
     """As ncclGetVersion counts; 0 if the file does not say."""
     tail = b""
-    for _ in range(_MOST_BLOCKS):
+    for _ in range(_MAX_BLOCKS):
         if not (block := library.read(_BLOCK)):
             break
         if found := _RELEASE.search(tail + block):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
@@ -47,7 +47,7 @@ class NoRoomToCopyError(CwError):
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class TakeOverhead:
     """What a take of a tree adds, in bytes."""
 
     processes: int
@@ -60,9 +60,9 @@ class Needs:
     """On the tmpfs of the work folder: shared memory, unlinked files and the skeleton."""
 
 
-def needs(facts: JobFacts) -> Needs:
+def overhead(facts: TreeSize) -> TakeOverhead:
     """Compute the needs from the facts of a running tree."""
-    return Needs(
+    return TakeOverhead(
         processes=facts.processes,
         rewritable=facts.private_bytes,
         clone=CLONE_BYTES * facts.processes + facts.page_table_bytes + facts.pinned_bytes,
@@ -76,7 +76,7 @@ def needs(facts: JobFacts) -> Needs:
 
 
 def clone_bytes(tree: Tree) -> int:
-    """:attr:`Needs.clone` alone, which is quick to compute."""
+    """:attr:`TakeOverhead.clone` alone, which is quick to compute."""
     total = 0
     for member in tree.living:
         with suppress(ProcessGoneError):
@@ -84,7 +84,7 @@ def clone_bytes(tree: Tree) -> int:
     return total
 
 
-def refuse_copies(pids: Iterable[int]) -> None:
+def require_room_for_copies(pids: Iterable[int]) -> None:
     """Raise :class:`NoRoomToCopyError` when we can't hold a copy of the private memory of some stopped
     processes: the kernel might kill one of them for it."""
     needed = sum(procfs.status_bytes(procfs.status(pid), "RssAnon", "VmSwap") for pid in pids)
@@ -93,16 +93,16 @@ def refuse_copies(pids: Iterable[int]) -> None:
         raise NoRoomToCopyError(needed=needed // _MIB, available=available // _MIB)
 
 
-def findings(tree: Tree, facts: JobFacts, *, goes_on: bool) -> Iterator[Finding]:
+def findings(tree: Tree, facts: TreeSize, *, goes_on: bool) -> Iterator[Finding]:
     """Findings about a tree before it is stopped."""
     pids = [member.pid for member in tree.living]
-    need = needs(facts)
-    yield from about_memory(need, cgroups.memory_of(pids), goes_on=goes_on)
-    yield from about_pids(need, cgroups.pids_of(pids))
-    yield from about_images(need, free_bytes(PARENT), procfs.meminfo()["MemAvailable"])
+    need = overhead(facts)
+    yield from check_memory(need, cgroups.memory_of(pids), goes_on=goes_on)
+    yield from check_pids(need, cgroups.pids_of(pids))
+    yield from check_image_space(need, free_bytes(PARENT), procfs.meminfo()["MemAvailable"])
 
 
-def about_memory(need: Needs, groups: Sequence[MemoryGroup], *, goes_on: bool) -> Iterator[Finding]:
+def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: bool) -> Iterator[Finding]:
     """A shadow costs what the job rewrites while it lives: at most its private memory. For groups with
     memory.oom.group, see :mod:`shadow_budget`."""
     tight = min(groups, key=lambda group: group.headroom)
@@ -126,7 +126,7 @@ def about_memory(need: Needs, groups: Sequence[MemoryGroup], *, goes_on: bool) -
         )
 
 
-def about_pids(need: Needs, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
+def check_pids(need: TakeOverhead, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
     """If the clones don't fit, the pages are read during the pause."""
     for group in groups:
         if group.limit - group.tasks < CLONES * need.processes:
@@ -140,7 +140,7 @@ def about_pids(need: Needs, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
             return
 
 
-def about_images(need: Needs, tmpfs: int | None, available: int) -> Iterator[Finding]:
+def check_image_space(need: TakeOverhead, tmpfs: int | None, available: int) -> Iterator[Finding]:
     """The pause writes to a tmpfs, which must not fill up midway.
 
     :param tmpfs: bytes free there; None when it has no limit.

@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.metadata import platform_info
 
 FROZEN_CODE = "frozen-cgroup"
@@ -43,34 +43,34 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
     :param contained: the tree is in a container, and we are outside.
     """
     gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
-    yield from _about_freezers(tree)
-    yield from _about_seccomp(tree)
+    yield from _check_freezers(tree)
+    yield from _check_seccomp(tree)
     with suppress(*gone):
-        if contained and (obstacles := preflight_checks.obstacles(tree.root.pid)):
+        if contained and (obstacles := preflight_checks.hard_refusals(tree.root.pid)):
             yield from obstacles
             return
         if not contained and (why := _why_foreign(tree.root)):
-            yield namespaces.refusal(tree.root.pid, why)
+            yield namespaces.untrusted_namespace_finding(tree.root.pid, why)
             return
     if not contained:
         with suppress(*gone):
-            yield from _about_init(tree.root)
+            yield from _check_init(tree.root)
         with suppress(*gone):
-            yield from _about_mounts(tree.root)
+            yield from _check_mounts(tree.root)
     with suppress(*gone):
-        yield from _about_parent(tree.root)
+        yield from _check_parent(tree.root)
     with suppress(*gone):
         root = {kind: procfs.namespace(tree.root.pid, kind) for kind in _NAMESPACES}
         for member in tree.living:
             with suppress(*gone):
-                yield from _about_namespaces(member, root)
+                yield from _check_namespaces(member, root)
 
 
 def _who(pid: int) -> str:
     return f"pid {pid} ({procfs.read_stat(pid).comm})"
 
 
-def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]:
+def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Finding]:
     differing = [
         name for kind, name in _NAMESPACES.items() if procfs.namespace(member.pid, kind) != root[kind]
     ]
@@ -92,7 +92,7 @@ def _about_namespaces(member: Member, root: dict[str, int]) -> Iterator[Finding]
         )
 
 
-def _about_freezers(tree: Tree) -> Iterator[Finding]:
+def _check_freezers(tree: Tree) -> Iterator[Finding]:
     for group in freezer.frozen_groups([member.pid for member in tree.living]):
         yield _refuse(
             FROZEN_CODE,
@@ -103,15 +103,15 @@ def _about_freezers(tree: Tree) -> Iterator[Finding]:
         )
 
 
-def _about_seccomp(tree: Tree) -> Iterator[Finding]:
+def _check_seccomp(tree: Tree) -> Iterator[Finding]:
     """criu suspends a filter only if a task has one, as those of `run` do; the shadow maker always does."""
 
-    def filtered(member: Member) -> bool:
+    def filtered(member: TreeProcess) -> bool:
         with suppress(ProcessGoneError):
             return procfs.status(member.pid).get("Seccomp", "0") != "0"
         return False
 
-    for finding in platform_info.about_seccomp():
+    for finding in platform_info.check_seccomp():
         if any(map(filtered, tree.living)):
             yield finding
         else:
@@ -119,15 +119,15 @@ def _about_seccomp(tree: Tree) -> Iterator[Finding]:
             yield replace(finding, severity=Severity.WARNING, what=what)
 
 
-def _why_foreign(root: Member) -> str | None:
+def _why_foreign(root: TreeProcess) -> str | None:
     try:
         users, mounts = namespaces.UserNamespace(root.pid), namespaces.MountNamespace(root.pid)
-        return users.why_foreign() or mounts.why_foreign()
+        return users.why_untrusted() or mounts.why_untrusted()
     except PermissionError:
         return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
 
 
-def _about_init(root: Member) -> Iterator[Finding]:
+def _check_init(root: TreeProcess) -> Iterator[Finding]:
     if root.ns_pid == 1:
         yield _refuse(
             "namespace-init",
@@ -137,7 +137,7 @@ def _about_init(root: Member) -> Iterator[Finding]:
         )
 
 
-def _about_mounts(root: Member) -> Iterator[Finding]:
+def _check_mounts(root: TreeProcess) -> Iterator[Finding]:
     parent = procfs.read_stat(root.pid).ppid
     others = {procfs.namespace(os.getpid(), "mnt")}
     with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read vouches for nothing
@@ -152,7 +152,7 @@ def _about_mounts(root: Member) -> Iterator[Finding]:
         )
 
 
-def _about_parent(root: Member) -> Iterator[Finding]:
+def _check_parent(root: TreeProcess) -> Iterator[Finding]:
     """If the job runs in the foreground of a shell with job control, the shell sees it stop and continues
     without it."""
     parent = procfs.read_stat(root.pid).ppid

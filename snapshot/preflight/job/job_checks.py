@@ -14,17 +14,17 @@ from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers import preflight_checks, stdio
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.descriptors import live_findings as descriptors
 from cw_snapshot.snapshot.descriptors import pipes
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
-from cw_snapshot.snapshot.findings import Finding, Severity, together
+from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.output import log_pipe
@@ -42,9 +42,9 @@ from cw_snapshot.snapshot.runtimes.container import Container
 GPU_CODE = "gpu"
 """The code of findings about NVIDIA devices."""
 
-_EXIT = timedelta(seconds=3)
+_EXIT_TIMEOUT = timedelta(seconds=3)
 _POLL = timedelta(milliseconds=10)
-_MEMORY_PARTS = 4
+_MEMORY_DIVISOR = 4
 """A file in memory gets copied, so it may use at most the available memory divided by this."""
 
 
@@ -59,15 +59,15 @@ class PreflightRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
     def __init__(self, findings: Sequence[Finding]) -> None:
-        super().__init__(evidence=[str(f) for f in together(findings)])
+        super().__init__(evidence=[str(f) for f in merge_similar(findings)])
         self.findings = list(findings)
 
 
-def inspect(
+def check_job(
     tree: Tree,
-    facts: Sequence[ProcessFacts],
+    facts: Sequence[ProcessInfo],
     criu: Criu,
-    job: JobFacts,
+    job: TreeSize,
     *,
     goes_on: bool = True,
     container: Container | None = None,
@@ -78,19 +78,19 @@ def inspect(
     :param goes_on: the job will run while its shadows live (not with `--stop`).
     :param container: the one that the job runs in, if we are outside.
     """
-    findings = [*_about_root(tree), *_about_main_threads(tree)]
+    findings = [*_check_root(tree), *_check_main_threads(tree)]
     if findings:
         return findings  # nothing else can be asked of such a tree
     findings += descriptors.findings(facts)
     outer = container or log_pipe.of_root(tree.root.pid)
     findings += pipes.findings(facts, {tree.root.pid, outer.init} if outer else {tree.root.pid})
-    findings += [finding for one in facts for finding in _about_process(one, criu)]
+    findings += [finding for one in facts for finding in _check_process(one, criu)]
     findings += isolation_findings.findings(tree, contained=container is not None)
     if container:
         findings += preflight_checks.findings(container.init, facts)
-        findings += stdio.survey(tree, container.init).findings
+        findings += stdio.find_streams(tree, container.init).findings
     findings += orphan_findings.findings(tree)
-    findings += socket_findings.lasting_findings(tree, facts)
+    findings += socket_findings.confirmed_findings(tree, facts)
     findings += outside_writers.findings(facts)
     findings += terminals.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
@@ -101,9 +101,9 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
     return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
-def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
+def _check_process(one: ProcessInfo, criu: Criu) -> Iterator[Finding]:
     who = one.who
-    if rseq.hidden() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
+    if rseq.kernel_too_old() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
         yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
     yield from watches.findings(one)
@@ -111,15 +111,15 @@ def _about_process(one: ProcessFacts, criu: Criu) -> Iterator[Finding]:
     yield from lost_state.findings(one)
     yield from short_transfers.findings(one)
     yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)
-    yield from _about_files_in_memory(one, who)
-    yield from _about_state(one, who)
+    yield from _check_tmpfs_files(one, who)
+    yield from _check_tracer_and_session(one, who)
     if not (criu.dumps_guards and scan_finds_guards()):
-        yield from _about_guards(one, who, criu)
+        yield from _check_guard_regions(one, who, criu)
 
 
-def _about_files_in_memory(one: ProcessFacts, who: str) -> Iterator[Finding]:
-    allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS
-    for file in carried_files.find(one.member.pid, one.descriptors, one.mappings):
+def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
+    allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
+    for file in carried_files.writable_tmpfs_files(one.member.pid, one.descriptors, one.mappings):
         if file.size > allowed:
             yield _refuse(
                 "file-in-memory",
@@ -130,7 +130,7 @@ def _about_files_in_memory(one: ProcessFacts, who: str) -> Iterator[Finding]:
             )
 
 
-def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
+def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
     if one.status.get("TracerPid", "0") != "0":
         yield _refuse(
             "traced",
@@ -148,7 +148,7 @@ def _about_state(one: ProcessFacts, who: str) -> Iterator[Finding]:
         )
 
 
-def _about_guards(one: ProcessFacts, who: str, criu: Criu) -> Iterator[Finding]:
+def _check_guard_regions(one: ProcessInfo, who: str, criu: Criu) -> Iterator[Finding]:
     try:
         with Pagemap(one.member.pid) as pagemap:
             for mapping in one.mappings:
@@ -168,7 +168,7 @@ def _about_guards(one: ProcessFacts, who: str, criu: Criu) -> Iterator[Finding]:
         return
 
 
-def _about_root(tree: Tree) -> Iterator[Finding]:
+def _check_root(tree: Tree) -> Iterator[Finding]:
     if any(m.pid == os.getpid() for m in tree.members):
         yield _refuse(
             "own-tree",
@@ -188,13 +188,13 @@ def _about_root(tree: Tree) -> Iterator[Finding]:
         )
 
 
-def _about_main_threads(tree: Tree) -> Iterator[Finding]:
+def _check_main_threads(tree: Tree) -> Iterator[Finding]:
     """Such a process has no files, memory and namespaces in /proc any more.
 
     One that exits looks the same until its last thread has freed its memory, as a data loader's workers do in
     each epoch. So it gets some time to end.
     """
-    deadline = time.monotonic() + _EXIT.total_seconds()
+    deadline = time.monotonic() + _EXIT_TIMEOUT.total_seconds()
     for member in tree.living:
         with suppress(ProcessGoneError):
             stat = procfs.read_stat(member.pid)

@@ -12,15 +12,15 @@ from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel_files import open_files, restore
-from cw_snapshot.snapshot.kernel_files.local_view import ThisNode
+from cw_snapshot.snapshot.kernel_files.local_view import LocalKernelView
 from cw_snapshot.snapshot.kernel_files.rules import decide
 from cw_snapshot.snapshot.metadata import privileges
 from cw_snapshot.snapshot.network.netns import network_of
 
 
-def findings(one: ProcessFacts) -> Iterator[Finding]:
+def findings(one: ProcessInfo) -> Iterator[Finding]:
     """Before the pause: refusals about files that no node has any more."""
     with suppress(OSError, procfs.ProcessGoneError):
         paths = {f"fd {d.fd}": d.target for d in one.descriptors}
@@ -42,8 +42,8 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
         return []
     try:
         with network_of(pid):
-            node = ThisNode(root, privileges.owner_of(metadata, None), pid)
-            found = restore.findings(decide(file, node) for file in open_files.of_metadata(metadata))
+            node = LocalKernelView(root, privileges.owner_of(metadata, None), pid)
+            found = restore.findings(decide(file, node) for file in open_files.from_metadata(metadata))
             procfs.read_stat(pid)
     except (OSError, procfs.ProcessGoneError):  # the job has ended, and its place with it
         return []

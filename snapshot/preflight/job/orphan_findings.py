@@ -10,7 +10,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import orphans as orphans_image
 from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import orphans, procfs
-from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, Stat
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, ProcessStat
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 _FOREGROUND = "wait for it to exit, or start it in the foreground"
@@ -18,7 +18,7 @@ _FOREGROUND = "wait for it to exit, or start it in the foreground"
 
 def findings(tree: Tree) -> Iterator[Finding]:
     """Before the pause."""
-    yield from left_out(tree)
+    yield from escaped_processes(tree)
     stats = {}
     for member in tree.members:
         with suppress(ProcessGoneError):
@@ -34,7 +34,7 @@ def findings(tree: Tree) -> Iterator[Finding]:
             )
 
 
-def session_can_be_rebuilt(process: Stat, tree: Mapping[int, Stat], root: Stat) -> bool:
+def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat], root: ProcessStat) -> bool:
     """A process inherits its session from its parent or from an ancestor that leads it. For the root's
     children and the orphans, criu adds a leader (criu/pstree.c, prepare_pstree_ids)."""
     session, parent = process.session, tree.get(process.ppid)
@@ -45,7 +45,7 @@ def session_can_be_rebuilt(process: Stat, tree: Mapping[int, Stat], root: Stat) 
     return session == root.pid if session == root.session else session in (parent.pid, parent.session)
 
 
-def left_out(tree: Tree) -> Iterator[Finding]:
+def escaped_processes(tree: Tree) -> Iterator[Finding]:
     """About a tree that is not the command of an init that we know. Its orphans can't be told from other
     processes, unless they are still in a session or group that its root leads."""
     if tree.reaper or tree.root.ns_pid == 1:
@@ -69,7 +69,7 @@ def left_out(tree: Tree) -> Iterator[Finding]:
 
 def after_dump(tree: Tree, folder: Path) -> list[Finding]:
     """What preflight could not know. `folder` has criu's images."""
-    found = [replace(finding, severity=Severity.WARNING) for finding in left_out(tree)]
+    found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
     if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):
         what = "a child of the job's root is in a session that the root has left, which criu can't restore"
         found += [Finding(NOT_RESTORABLE, Severity.WARNING, what, f"pid {p}", _FOREGROUND) for p in adopted]

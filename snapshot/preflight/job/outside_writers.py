@@ -10,20 +10,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.files.records import KERNEL_S_OWN
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.image_edits import daemon_caches
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
 """Network file systems refuse leases for other reasons, too."""
 
 
-def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Warnings: a restore needs such a file as it was at the take."""
-    read: dict[str, tuple[ProcessFacts, Path]] = {}
+    read: dict[str, tuple[ProcessInfo, Path]] = {}
     written = set()
     for process in facts:
         for path, link in _files(process):
@@ -46,7 +46,7 @@ def findings(facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
                 )
 
 
-def _files(process: ProcessFacts) -> Iterator[tuple[str, Path]]:
+def _files(process: ProcessInfo) -> Iterator[tuple[str, Path]]:
     """What a restore compares, but for programs and libraries."""
     base = procfs.PROC / str(process.member.pid)
     code = {m.name for m in process.mappings if "x" in m.perms}
@@ -54,7 +54,7 @@ def _files(process: ProcessFacts) -> Iterator[tuple[str, Path]]:
     links += [(m.name, f"map_files/{m.start:x}-{m.end:x}") for m in process.mappings if m.name not in code]
     for path, link in links:
         named = path.startswith("/") and not path.endswith(" (deleted)")
-        if named and not path.startswith(KERNEL_S_OWN) and not daemon_caches.is_cache(path):
+        if named and not path.startswith(KERNEL_FS_PREFIXES) and not daemon_caches.is_cache(path):
             yield path, base / link
 
 

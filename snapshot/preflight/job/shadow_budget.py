@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from cw_snapshot.snapshot.cost.predict import JobFacts
+from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
@@ -81,25 +81,29 @@ class ShadowBudget:
     :param buffers: the most bytes that storing uses in this process.
     """
 
-    def __init__(self, tree: Tree, facts: JobFacts, buffers: int) -> None:
-        pids, self._facts, self._needs = [member.pid for member in tree.living], facts, headroom.needs(facts)
+    def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
+        pids, self._facts, self._needs = (
+            [member.pid for member in tree.living],
+            facts,
+            headroom.overhead(facts),
+        )
         self._folders = cgroups.folders(pids, "memory")
-        self._groups = self._deadly()
+        self._groups = self._oom_groups()
         self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}
         to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
         self._ours = min(buffers, 2 * to_store) + self._needs.images + facts.carried_bytes
         self._crowded = [group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)]
         self._gpu_copy = 0
 
-    def _deadly(self) -> list[MemoryGroup]:
+    def _oom_groups(self) -> list[MemoryGroup]:
         return [group for group in cgroups.memory_groups(self._folders) if group.kills_all]
 
-    def _ours_in(self, group: MemoryGroup) -> int:
+    def _own_bytes_in(self, group: MemoryGroup) -> int:
         return self._ours if group.place in self._shared else 0
 
     def _demand(self, group: MemoryGroup) -> MemoryDemand:
         return MemoryDemand(
-            self._needs.rewritable, self._needs.clone + self._facts.gpu_bytes, self._ours_in(group)
+            self._needs.rewritable, self._needs.clone + self._facts.gpu_bytes, self._own_bytes_in(group)
         )
 
     # -- before the pause ---------------------------------------------------------------
@@ -114,7 +118,7 @@ class ShadowBudget:
     def findings(self, *, goes_on: bool) -> Iterator[Finding]:
         """Why the pause is longer, or why even a job that stays stopped is not safe."""
         for group in self._groups:
-            needed = self._ours_in(group) + headroom.CLONE_BYTES * self._facts.processes
+            needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._facts.processes
             if group.headroom < needed:
                 yield Finding(
                     "oom-group",
@@ -144,7 +148,7 @@ class ShadowBudget:
                 f"for a short pause, raise it by at least {tasks_to_add(crowded, self._facts.processes)}",
             )
 
-    def findings_of_move(self) -> Iterator[Finding]:
+    def migration_findings(self) -> Iterator[Finding]:
         """A move needs its shadows while the job runs."""
         for group in self._groups:
             if more := limit_to_add(group, self._demand(group)):
@@ -174,5 +178,5 @@ class ShadowBudget:
     def fits(self, held: int) -> bool:
         """Whether the job may resume while shadows hold this many bytes. The copy of GPU memory is charged
         already, and the job lets go of it before it computes again."""
-        rooms = (room(group, self._ours_in(group)) for group in self._deadly())
+        rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
         return not self._crowded and all(held - self._gpu_copy <= left for left in rooms)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _SENDS = {call_number(n): n.removesuffix("to") for n in ("write", "writev", "sendfile", "sendto", "sendmsg")}
 _RECEIVES = {call_number("recvfrom"): "recv", call_number("recvmsg"): "recvmsg"}
@@ -24,7 +24,7 @@ _FLAGS_ARGUMENT = {
 }
 
 
-def findings(one: ProcessFacts) -> Iterator[Finding]:
+def findings(one: ProcessInfo) -> Iterator[Finding]:
     """Warnings about the threads of a process that wait in such a call right now."""
     pid = one.member.pid
     streams = {d.fd: d.target for d in one.descriptors if d.target.startswith(("socket:[", "pipe:["))}

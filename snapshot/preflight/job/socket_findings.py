@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts, gather
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import mptcp
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_outside
@@ -20,17 +20,17 @@ _OTHER_DESCRIPTORS = 384
 """criu holds a descriptor of every connected TCP socket, up to 252 more while it fetches them
 (criu/parasite-syscall.c), and its own."""
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
-_LOOKS, _BETWEEN_LOOKS = 3, timedelta(milliseconds=100)
+_SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)
 
 
-def lasting_findings(tree: Tree, facts: Sequence[ProcessFacts]) -> list[Finding]:
+def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding]:
     """:func:`findings` about a running job. A unix connection counts as leading outside only if it does so at
     several looks: its other end may belong to a worker that was forked, or is exiting, while we look."""
     found = list(findings(tree, facts))
-    for _ in range(_LOOKS - 1):
+    for _ in range(_SCANS - 1):
         if not any(finding.code in _OUTSIDE for finding in found):
             break
-        time.sleep(_BETWEEN_LOOKS.total_seconds())
+        time.sleep(_SCAN_INTERVAL.total_seconds())
         with suppress(trees.TreeGoneError, OSError):
             tree = trees.find(tree.root.pid)
             again = set(map(_socket, findings(tree, gather(tree))))
@@ -42,7 +42,7 @@ def _socket(finding: Finding) -> str:
     return finding.evidence.rpartition(" ")[2]
 
 
-def findings(tree: Tree, facts: Sequence[ProcessFacts]) -> Iterator[Finding]:
+def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Connections that criu can't dump, or of which the snapshot would hold one end only."""
     for one in facts:
         yield from mptcp.findings(one.who, one.member.pid, one.descriptors)

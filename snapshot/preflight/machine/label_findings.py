@@ -41,7 +41,9 @@ def of_container(pid: int) -> list[Finding]:
 def of_machine() -> Iterator[Finding]:
     """For `doctor`. Nothing without such a module, or in a container that sees only its own processes."""
     with suppress(OSError):
-        if namespaces.inside() and procfs.namespace(1, "mnt") == procfs.namespace(os.getpid(), "mnt"):
+        if namespaces.running_in_container() and procfs.namespace(1, "mnt") == procfs.namespace(
+            os.getpid(), "mnt"
+        ):
             return
     ours = lsm.label_of(os.getpid())
     if ours is None or (ours.module != lsm.APPARMOR and not ours.name):  # SELinux without a policy

@@ -18,7 +18,7 @@ from cw_snapshot.errors import CwError, NativePartsMissingError
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu, find_criu, rpc
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu.backend import AmdBackend, GpuBackend, Needs
+from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature, GpuBackend
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import supported_categories
@@ -101,7 +101,7 @@ def check_capabilities() -> Iterable[Finding]:
     for name, cost in missing.items():
         make = _fail if name in _ESSENTIAL else _warn
         fix = f"grant CAP_{name.upper()} (systemd: CapabilityBoundingSet=, containers: capabilities.add)"
-        if name == "sys_admin" and namespaces.inside():
+        if name == "sys_admin" and namespaces.running_in_container():
             fix += f", or {_FROM_THE_NODE}"
         yield make(
             f"cap-{name.replace('_', '-')}",
@@ -112,7 +112,7 @@ def check_capabilities() -> Iterable[Finding]:
 
 
 def check_seccomp() -> Finding:
-    return next(platform_info.about_seccomp(), _ok("seccomp", "runs without a seccomp filter"))
+    return next(platform_info.check_seccomp(), _ok("seccomp", "runs without a seccomp filter"))
 
 
 def check_native() -> Finding:
@@ -125,7 +125,7 @@ def check_native() -> Finding:
 def check_platform() -> Iterable[Finding]:
     """The limits of docs/reference/platforms.md that apply here."""
     kernel = f"kernel {platform.release()}"
-    if rseq.hidden():
+    if rseq.kernel_too_old():
         what = "jobs that use restartable sequences, as glibc 2.35 and newer do by default, can't be taken"
         yield _warn("rseq", what, kernel, rseq.FIX)
     if procfs.PAGE_SIZE not in _TESTED_PAGE_SIZES:
@@ -298,7 +298,7 @@ def check_limits() -> Iterable[Finding]:
 def check_gpus() -> Iterable[Finding]:
     """Check the GPU driver; no findings on a machine without one."""
     for backend in (backend for backend, sign in _DRIVERS.items() if sign.exists()):
-        why, fix = backend.lacking(Needs.CHECKPOINTS)
+        why, fix = backend.missing_support(DriverFeature.CHECKPOINTS)
         if why:
             what = "jobs that use GPUs can't be taken: the driver can't checkpoint them"
             yield _warn("gpu-driver", what, why, fix)

@@ -13,8 +13,8 @@ from cw_snapshot.snapshot.files.special import terminals
 from cw_snapshot.snapshot.findings import Finding, refusals
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights
-from cw_snapshot.snapshot.kernel.process_info import ProcessFacts
-from cw_snapshot.snapshot.kernel.tree import Member, Tree
+from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight.job import socket_findings
 from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
@@ -35,32 +35,36 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     if not start.trusted:
         yield from preflight_checks.findings(start.container.init, ())
     needed = {"capabilities": rights.of_process(start.placeholder).permitted}
-    yield from confinement.beyond_us(needed, rights.of_process(os.getpid()))
+    yield from confinement.check_own_capabilities(needed, rights.of_process(os.getpid()))
     yield from label_findings.of_container(start.placeholder)
-    for finding in refusals(_about_descriptors(start, start.container.init)):
+    for finding in refusals(_check_descriptors(start, start.container.init)):
         yield replace(finding, fix=_FIXES.get(finding.code, finding.fix))
 
 
-def _about_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
+def _check_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     """A command inherits all that execve(2) leaves open. A restored job gets only the output streams."""
     pid = start.placeholder
-    passed = [d for d in procfs.descriptors(pid) if (d.fd in (1, 2) if start.restored else _stays(pid, d.fd))]
-    one = ProcessFacts(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
+    passed = [
+        d
+        for d in procfs.descriptors(pid)
+        if (d.fd in (1, 2) if start.restored else _survives_exec(pid, d.fd))
+    ]
+    one = ProcessInfo(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
     yield from live_findings.findings([one])
     yield from terminals.findings([one])
-    yield from socket_findings.findings(_alone(pid), [one])
+    yield from socket_findings.findings(_single_process_tree(pid), [one])
     if not start.restored:
-        yield from stdio.survey(_alone(pid), init).findings
+        yield from stdio.find_streams(_single_process_tree(pid), init).findings
 
 
-def _stays(pid: int, fd: int) -> bool:
+def _survives_exec(pid: int, fd: int) -> bool:
     flags = _FLAGS.search(procfs.fdinfo(pid, fd))
     return flags is not None and not int(flags[1], 8) & os.O_CLOEXEC
 
 
-def _member(pid: int) -> Member:
-    return Member(pid, procfs.ns_pid(pid))
+def _member(pid: int) -> TreeProcess:
+    return TreeProcess(pid, procfs.ns_pid(pid))
 
 
-def _alone(pid: int) -> Tree:
+def _single_process_tree(pid: int) -> Tree:
     return Tree(member := _member(pid), (member,))

@@ -19,8 +19,8 @@ from cw_snapshot.snapshot.gpu.environment import NEEDED
 from cw_snapshot.snapshot.kernel.access import roots, trusted_paths
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
-_OFF = "NCCL_IB_DISABLE"
-_OURS = (NEEDED[_OFF], "00")
+_IB_DISABLE = "NCCL_IB_DISABLE"
+_OUR_VALUES = (NEEDED[_IB_DISABLE], "00")
 """Its values that are not the user's choice. The second is inherited from a job that has InfiniBand on."""
 _OUR_PLUGIN = "cwsnap"
 _KEEP_RDMA = (
@@ -34,7 +34,7 @@ _NO_GPUS = ("", "-1", "NoDevFiles")
 
 def findings(start: StartFacts) -> Iterator[Finding]:
     if start.gpu:
-        yield from _about_rdma(start)
+        yield from _check_rdma(start)
     elif not start.restored and (gpus := _gpus(start)):
         yield Finding(
             "gpu",
@@ -51,25 +51,25 @@ def _gpus(start: StartFacts) -> str:
     visible = start.environment.get("CUDA_VISIBLE_DEVICES")
     if visible is not None:
         return "" if visible in _NO_GPUS else f"CUDA_VISIBLE_DEVICES={visible}"
-    return _first(start, "/dev", r"nvidia\d+") if start.container else ""
+    return _first_match(start, "/dev", r"nvidia\d+") if start.container else ""
 
 
-def _about_rdma(start: StartFacts) -> Iterator[Finding]:
+def _check_rdma(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
-    net, off = environment.get("NCCL_NET", "").lower(), environment.get(_OFF, "")
+    net, off = environment.get("NCCL_NET", "").lower(), environment.get(_IB_DISABLE, "")
     ours = _OUR_PLUGIN in (net or environment.get("NCCL_NET_PLUGIN", "").rpartition("/")[2])
     if net == "socket" or ours or not (device := _rdma_device(start)):
         return
-    chosen = "NCCL_NET" if net not in ("", "ib") else _OFF if off in ("", "0") else ""
+    chosen = "NCCL_NET" if net not in ("", "ib") else _IB_DISABLE if off in ("", "0") else ""
     if chosen and not start.restored:  # one that is restored has been taken
         yield Finding(
             "uverbs",
             Severity.WARNING,
             "NCCL may open RDMA devices past our verbs library, and then every take is refused",
             f"{device}, {chosen}={environment.get(chosen, '')}",
-            f"leave {_OFF} unset, {_KEEP_RDMA}",
+            f"leave {_IB_DISABLE} unset, {_KEEP_RDMA}",
         )
-    elif not net and off in _OURS:
+    elif not net and off in _OUR_VALUES:
         yield Finding(
             "rdma-tcp",
             Severity.WARNING,
@@ -84,16 +84,16 @@ def _rdma_device(start: StartFacts) -> str:
     """A container's /sys shows the node's devices too, so there the device files count."""
     sysfs = (os.environ if start.ordinary_user else start.environment).get("SYSFS_PATH")  # as libibverbs
     if start.container and not sysfs:
-        return _first(start, "/dev/infiniband", r"uverbs\d+")
-    return _first(start, f"{sysfs or '/sys'}/class/infiniband_verbs", r"uverbs\d+")
+        return _first_match(start, "/dev/infiniband", r"uverbs\d+")
+    return _first_match(start, f"{sysfs or '/sys'}/class/infiniband_verbs", r"uverbs\d+")
 
 
-def _first(start: StartFacts, folder: str, pattern: str) -> str:
+def _first_match(start: StartFacts, folder: str, pattern: str) -> str:
     """The path of a matching entry in a folder as the job sees it; empty if there is none."""
     root = roots.of_process(start.placeholder) if start.container else trusted_paths.ROOT
 
     def names() -> list[str]:
-        with trusted_paths.hold(Path(folder).absolute(), root=root) as held:
+        with trusted_paths.open_path(Path(folder).absolute(), root=root) as held:
             return os.listdir(held.path)
 
     with suppress(OSError, CwError):

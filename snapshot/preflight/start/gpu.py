@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from cw_snapshot.snapshot.findings import Finding, Severity, refusals
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import NEEDED, breaks_a_restore, why_no_preload
+from cw_snapshot.snapshot.gpu.environment import NEEDED, settings_that_break_restore, why_no_preload
 from cw_snapshot.snapshot.gpu.inventory import NoInventoryError
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings, nccl_settings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
@@ -19,23 +19,23 @@ _RAS = "NCCL_RAS_ENABLE"
 
 def findings(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
-    if wrong := breaks_a_restore(environment):
+    if wrong := settings_that_break_restore(environment):
         what = "after a restore, NCCL may hang or mix up its data"
         yield Finding("nccl-environment", Severity.WARNING, what, ", ".join(wrong), _UNSET)
     if environment.get(_RAS) != NEEDED[_RAS]:
         what = "NCCL's RAS thread will outlive the communicators, so a job with NCCL can't be taken"
         yield Finding("nccl", Severity.REFUSAL, what, f"{_RAS} is {environment.get(_RAS) or 'unset'}", _UNSET)
-    yield from nccl_settings.at_a_start(environment)
+    yield from nccl_settings.start_findings(environment)
     if start.restored:  # it brings its libraries, and the restore checks the driver and the GPUs
         return
     if why := why_no_preload():
         evidence, _, fix = why.rpartition("; ")
         what = "libcwnccl.so can't be preloaded, so a job with NCCL can't be taken"
         yield Finding("no-preload", Severity.REFUSAL, what, evidence, fix)
-    yield from list(gpu_findings.about_driver()) or _about_gpus(start)
+    yield from list(gpu_findings.check_driver()) or _check_gpus(start)
 
 
-def _about_gpus(start: StartFacts) -> Iterator[Finding]:
+def _check_gpus(start: StartFacts) -> Iterator[Finding]:
     """It uses none yet, so only what it can't avoid, or is told to use, counts."""
     pid, environment = start.placeholder or os.getpid(), start.environment
     try:

@@ -12,27 +12,30 @@ from cw_snapshot.snapshot.metadata import platform_info
 from cw_snapshot.snapshot.preflight.start import devices
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
-_OF_VARIABLES = ("nccl", "nccl-environment", "rdma-tcp", "uverbs")
-_ANEW = "a restored job keeps its variables; when you next start it from the beginning, "
+_ENVIRONMENT_CODES = ("nccl", "nccl-environment", "rdma-tcp", "uverbs")
+_RESTORED_PREFIX = "a restored job keeps its variables; when you next start it from the beginning, "
 
 
 def findings(start: StartFacts) -> list[Finding]:
     """The worst first. A refusal is one of every take or restore, and not yet of the start."""
-    found = [*_about_criu(), *platform_info.about_seccomp(), *_checked(devices.findings(start))]
+    found = [*_check_criu(), *platform_info.check_seccomp(), *_errors_as_warnings(devices.findings(start))]
     if start.container:
         from cw_snapshot.snapshot.preflight.start import container
 
-        found += _checked(container.findings(start))
+        found += _errors_as_warnings(container.findings(start))
     if start.gpu:
         from cw_snapshot.snapshot.preflight.start import gpu
 
-        found += _checked(gpu.findings(start))
+        found += _errors_as_warnings(gpu.findings(start))
     if start.restored:
-        found = [replace(one, fix=_ANEW + one.fix) if one.code in _OF_VARIABLES else one for one in found]
+        found = [
+            replace(one, fix=_RESTORED_PREFIX + one.fix) if one.code in _ENVIRONMENT_CODES else one
+            for one in found
+        ]
     return sorted(found, key=lambda finding: -finding.severity)
 
 
-def _checked(found: Iterator[Finding]) -> Iterator[Finding]:
+def _errors_as_warnings(found: Iterator[Finding]) -> Iterator[Finding]:
     """A check that fails must not keep a job from starting."""
     try:
         yield from found
@@ -42,7 +45,7 @@ def _checked(found: Iterator[Finding]) -> Iterator[Finding]:
         yield Finding("not-checked", Severity.WARNING, what, why, "run `cw-snapshot take --plan` on it")
 
 
-def _about_criu() -> Iterator[Finding]:
+def _check_criu() -> Iterator[Finding]:
     try:
         find_criu()
     except CwError as error:

@@ -17,12 +17,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator import caller_context
-from cw_snapshot.coordinator.cache.node_cache import SUPERSEDED, Cache, CacheFullError, Shelf
-from cw_snapshot.coordinator.cache.peers import CacheServer, Peer
-from cw_snapshot.coordinator.cache.pins import Pin, keepers
-from cw_snapshot.coordinator.cache.read_backend import NearestFirst, Whereabouts
-from cw_snapshot.coordinator.cache.write_backend import CacheDamagedError, WriteBehind
-from cw_snapshot.coordinator.cluster.cached_snapshots import is_visible, ordered_with
+from cw_snapshot.coordinator.cache.node_cache import SUPERSEDED, CacheEntry, CacheFullError, NodeCache
+from cw_snapshot.coordinator.cache.peers import CachePeer, CacheServer
+from cw_snapshot.coordinator.cache.pins import CachePin, choose_replica_nodes
+from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.cache.write_backend import CacheDamagedError, WriteBehindBackend
+from cw_snapshot.coordinator.cluster.cached_snapshots import in_order_with_cached, is_visible
 from cw_snapshot.coordinator.node.cache_service import sweep
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
@@ -34,12 +34,12 @@ A, B, C = (layout.pack_name(digit * 64) for digit in "abc")
 INDEX = layout.index_name("d" * 64)
 DATA = os.urandom(1000)
 GOLDEN = Path(__file__).with_name("pin-1.json").read_text()
-PIN = Pin("job", "20260102T030405Z-0123abcd", "/snapshots", {A: 1000}, {"config": "e30="})
+PIN = CachePin("job", "20260102T030405Z-0123abcd", "/snapshots", {A: 1000}, {"config": "e30="})
 
 
 @pytest.fixture
-def cache(tmp_path: Path) -> Cache:
-    return Cache(tmp_path / "cache", 2500)
+def cache(tmp_path: Path) -> NodeCache:
+    return NodeCache(tmp_path / "cache", 2500)
 
 
 @pytest.fixture
@@ -47,49 +47,49 @@ def url(tmp_path: Path) -> str:
     return open_backend(tmp_path / "store", create=True).location
 
 
-def filled(cache: Cache, take: str, name: str, *, pinned: bool = True) -> Shelf:
-    shelf = cache.shelf("job", take)
-    with shelf.held():
-        if not shelf.adopt(name, len(DATA)):
+def filled(cache: NodeCache, take: str, name: str, *, pinned: bool = True) -> CacheEntry:
+    shelf = cache.entry("job", take)
+    with shelf.in_use():
+        if not shelf.link_existing(name, len(DATA)):
             shelf.put(name, DATA)
         if pinned:
             shelf.pin({})
     return shelf
 
 
-def test_only_what_nobody_relies_on_gives_way(cache: Cache) -> None:
+def test_only_what_nobody_relies_on_gives_way(cache: NodeCache) -> None:
     oldest, loose = filled(cache, "1", A), filled(cache, "2", B, pinned=False)
-    with loose.held(), pytest.raises(CacheFullError):
+    with loose.in_use(), pytest.raises(CacheFullError):
         filled(cache, "3", C)
-    oldest.flag(SUPERSEDED)
+    oldest.set_flag(SUPERSEDED)
     filled(cache, "3", C)
     filled(cache, "4", C)  # shared, so it needs no room
-    assert [shelf.name for shelf in cache.shelves()] == ["1", "3", "4"]
+    assert [shelf.name for shelf in cache.entries()] == ["1", "3", "4"]
     filled(cache, "5", B)
-    assert not oldest.folder.exists() and cache.used() <= cache.limit
+    assert not oldest.folder.exists() and cache.used_bytes() <= cache.limit
 
 
-def test_a_folder_that_others_can_write_is_refused(cache: Cache) -> None:
+def test_a_folder_that_others_can_write_is_refused(cache: NodeCache) -> None:
     cache.folder.mkdir()
     cache.folder.chmod(0o777)
     with pytest.raises(UntrustedPathError):
         filled(cache, "1", A)
 
 
-def test_leftovers_expire_and_pins_last(cache: Cache, tmp_path: Path) -> None:
+def test_leftovers_expire_and_pins_last(cache: NodeCache, tmp_path: Path) -> None:
     filled(cache, "1", A)
     filled(cache, "2", B, pinned=False)
     for hours, left in ((0, ["1", "2"]), (2, ["1"]), (25, [])):
         sweep(cache, tmp_path, time.time() + 3600 * hours)
-        assert [shelf.name for shelf in cache.shelves()] == left
+        assert [shelf.name for shelf in cache.entries()] == left
 
 
-def test_a_peer_serves_only_the_objects_of_the_keys_job(cache: Cache) -> None:
+def test_a_peer_serves_only_the_objects_of_the_keys_job(cache: NodeCache) -> None:
     filled(cache, "1", A)
     server = CacheServer(cache, "127.0.0.1")
 
     def read(job: str, key: str, name: str, length: int = 10) -> bytes:
-        with closing(Peer(job, "127.0.0.1", server.port, server.key(key).hex())) as peer:
+        with closing(CachePeer(job, "127.0.0.1", server.port, server.key(key).hex())) as peer:
             return bytes(peer.read(name, 1, length))
 
     @settings(max_examples=80, derandomize=True, deadline=None)
@@ -107,19 +107,21 @@ def test_a_peer_serves_only_the_objects_of_the_keys_job(cache: Cache) -> None:
         read("job", "job", A, len(DATA))
 
 
-def test_a_truncated_copy_and_a_dead_peer_fall_back_to_the_store(cache: Cache, url: str) -> None:
+def test_a_truncated_copy_and_a_dead_peer_fall_back_to_the_store(cache: NodeCache, url: str) -> None:
     filled(cache, "1", A).path(A).write_bytes(DATA[:5])
     open_backend(url).put(A, DATA)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         peers = dict.fromkeys(("own", "dead"), ("127.0.0.1", deaf.getsockname()[1], "00"))
-        near = NearestFirst(url, Whereabouts("job", peers, {A: (len(DATA), list(peers))}), "own", cache)
+        near = NearestFirstBackend(
+            url, CacheLocations("job", peers, {A: (len(DATA), list(peers))}), "own", cache
+        )
         assert bytes(near.get_range(A)) == DATA
     assert near.source_bytes == {"cache": 0, "peers": 0, "store": len(DATA)}
 
 
-def test_the_store_gets_everything_when_the_cache_fills_up_midway(cache: Cache, url: str) -> None:
-    with closing(WriteBehind(url, cache.shelf("job", "1"))) as behind:
+def test_the_store_gets_everything_when_the_cache_fills_up_midway(cache: NodeCache, url: str) -> None:
+    with closing(WriteBehindBackend(url, cache.entry("job", "1"))) as behind:
         for name in (A, B, INDEX, C):
             behind.put(name, DATA)
         behind.delete(INDEX)
@@ -129,11 +131,11 @@ def test_the_store_gets_everything_when_the_cache_fills_up_midway(cache: Cache, 
 
 
 def test_damage_in_the_cache_never_reaches_the_store(
-    cache: Cache, url: str, monkeypatch: pytest.MonkeyPatch
+    cache: NodeCache, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put = Shelf.put
-    monkeypatch.setattr(Shelf, "put", lambda shelf, name, data: put(shelf, name, data[::-1]))
-    with closing(WriteBehind(url, cache.shelf("job", "1"))) as behind:
+    put = CacheEntry.put
+    monkeypatch.setattr(CacheEntry, "put", lambda shelf, name, data: put(shelf, name, data[::-1]))
+    with closing(WriteBehindBackend(url, cache.entry("job", "1"))) as behind:
         behind.put(A, DATA)
         behind.put(INDEX, DATA)
         with pytest.raises(CacheDamagedError):
@@ -144,16 +146,16 @@ def test_damage_in_the_cache_never_reaches_the_store(
 @settings(derandomize=True, deadline=None)
 @given(st.integers(0, len(GOLDEN)), st.text('01a"{}[],:', max_size=2))
 def test_a_pin_is_read_right_or_not_at_all(at: int, instead: str) -> None:
-    assert Pin.from_json(json.loads(GOLDEN)) == PIN
+    assert CachePin.from_json(json.loads(GOLDEN)) == PIN
     with suppress(json.JSONDecodeError):
-        assert Pin.from_json(json.loads(GOLDEN[:at] + instead + GOLDEN[at + 1 :])) in (None, PIN)
+        assert CachePin.from_json(json.loads(GOLDEN[:at] + instead + GOLDEN[at + 1 :])) in (None, PIN)
 
 
 def test_copies_stay_where_they_are_and_else_go_where_they_are_needed() -> None:
     nodes = ["a", "b", "c", "d"]
-    assert keepers(nodes, ["b", "d"], {"a": 9}) == ["b", "d"]
-    assert keepers(nodes, ["b"], {"a": 9}) == ["b", "a"]
-    assert Counter(keepers(nodes, [node], {node: 1})[1] for node in nodes) == Counter(nodes)
+    assert choose_replica_nodes(nodes, ["b", "d"], {"a": 9}) == ["b", "d"]
+    assert choose_replica_nodes(nodes, ["b"], {"a": 9}) == ["b", "a"]
+    assert Counter(choose_replica_nodes(nodes, [node], {node: 1})[1] for node in nodes) == Counter(nodes)
 
 
 def test_drafts_are_ordered_by_takes_while_the_clock_runs_backwards() -> None:
@@ -161,12 +163,12 @@ def test_drafts_are_ordered_by_takes_while_the_clock_runs_backwards() -> None:
         return Commit("job", name, 0, datetime.now(UTC) - timedelta(hours=hours_ago), (), before=before)
 
     first, draft, unaware = made("x", 1), made("y", 2, "x"), made("z", 3, "x")
-    assert ordered_with([unaware, first], [draft]) == [first, draft, unaware]
+    assert in_order_with_cached([unaware, first], [draft]) == [first, draft, unaware]
 
 
 def test_users_see_only_their_own_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
     roots = Commit("job", "x", 0, datetime.now(UTC), ())
     own, others = (replace(roots, summary={"owner": of_uid(uid)}) for uid in (1000, 1001))
-    monkeypatch.setitem(caller_context.caller, "via", caller_context.SOCKET)
-    monkeypatch.setitem(caller_context.caller, "uid", 1000)
+    monkeypatch.setitem(caller_context.identity, "via", caller_context.SOCKET)
+    monkeypatch.setitem(caller_context.identity, "uid", 1000)
     assert list(filter(is_visible, [roots, own, others])) == [own]

@@ -16,11 +16,10 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJob,
     ClusterJobRunsError,
-    ClusterJobs,
-    JobIsRestoredError,
+    ClusterJobStore,
+    JobBeingRestoredError,
     JobMayRunError,
-    NodesMayRunJobError,
-    StillRuns,
+    RunningCheck,
     end,
     may_run,
     refuse_if_running,
@@ -28,9 +27,10 @@ from cw_snapshot.coordinator.cluster.jobs import (
 )
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol.epochs import Epochs
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.state import BusyError
 
@@ -70,7 +70,7 @@ class Agents(Cluster):
 
 def cluster(**facts: wire.NodeFacts | None) -> Agents:
     agents = {node: Agent(found) for node, found in facts.items()}
-    return Agents(cast("Mapping[str, str]", agents), Identity(Path(), Path(), Path()))
+    return Agents(cast("Mapping[str, str]", agents), TlsIdentity(Path(), Path(), Path()))
 
 
 IDLE = wire.NodeFacts()
@@ -86,7 +86,7 @@ def test_a_node_that_is_called_dead_and_answers_is_believed() -> None:
 def test_another_machine_has_restored_it_elsewhere() -> None:
     with pytest.raises(ClusterJobRunsError, match="on n3"):
         refuse_if_running("job", ["n1"], cluster(n1=IDLE, n3=RUNS))
-    with pytest.raises(JobIsRestoredError, match="by theirs"):
+    with pytest.raises(JobBeingRestoredError, match="by theirs"):
         refuse_if_running(
             "job", [], cluster(n1=wire.NodeFacts(restores=["ours", "theirs"])), operation="ours"
         )
@@ -95,7 +95,7 @@ def test_another_machine_has_restored_it_elsewhere() -> None:
 
 def test_a_node_is_vacant_only_if_it_says_so() -> None:
     some = cluster(n1=IDLE, n2=RUNS, n3=None, n4=wire.NodeFacts(restores=["theirs"]))
-    assert cluster_jobs.vacant("job", some) == ["n1"]
+    assert cluster_jobs.vacant_nodes("job", some) == ["n1"]
 
 
 def test_only_those_where_it_was_must_answer() -> None:
@@ -110,7 +110,7 @@ def test_the_end_finds_trees_that_others_have_started() -> None:
     some = cluster(n1=IDLE, n2=RUNS, n3=None)
     assert [node for node, _ in end("job", ["n1"], some, timedelta())] == ["n1", "n2"]
     assert cast("Agent", some.nodes["n2"]).ended == [1]
-    with pytest.raises(JobIsRestoredError):
+    with pytest.raises(JobBeingRestoredError):
         end("job", [], cluster(n1=wire.NodeFacts(restores=["theirs"])), timedelta())
 
 
@@ -128,38 +128,38 @@ def test_a_job_whose_nodes_are_dead_can_be_closed(tmp_path: Path) -> None:
     some = cluster(n1=RUNS, n2=None, n3=RUNS)
     ends = end("job", ["n1", "n2"], some, timedelta(), ["n2", "n3"])
     assert [node for node, _ in ends] == ["n1", "n1", "n3"]
-    jobs = ClusterJobs(tmp_path)
+    jobs = ClusterJobStore(tmp_path)
     job = ClusterJob("job", 0, ["gone", "gone too"], ["train"], "2026-01-01T00:00:00+00:00")
     jobs.save(job)
-    jobs.note_stop(job)
+    jobs.mark_stopped(job)
     stopped = jobs.find("job")
     assert stopped is not None and (stopped.stopped, stopped.may_run_on) == (True, [])
-    assert not may_run(ClusterJobs(Path("/nonexistent")), stopped, some, pytest.fail)
+    assert not may_run(ClusterJobStore(Path("/nonexistent")), stopped, some, pytest.fail)
     newer = replace(job, incarnation=1)
     jobs.save(newer)
-    jobs.note_stop(job)
+    jobs.mark_stopped(job)
     assert jobs.find("job") == newer
 
 
 def test_a_dead_node_is_asked_once_although_a_recovery_ends_meanwhile(tmp_path: Path) -> None:
     """Each question takes its whole deadline."""
-    jobs, some = ClusterJobs(tmp_path), cluster(n1=RUNS, n2=None, n3=RUNS)
+    jobs, some = ClusterJobStore(tmp_path), cluster(n1=RUNS, n2=None, n3=RUNS)
     job = ClusterJob("job", 0, ["n1", "n2"], ["train"], "2026-01-01T00:00:00+00:00")
     jobs.save(job)
     survivor = cast("Any", some.nodes["n1"])
     survivor.describe = lambda *_: jobs.save(replace(job, incarnation=1, nodes=["n1", "n3"]))
-    assert cluster_jobs.follow(jobs, job, some)[0] == job
+    assert cluster_jobs.current_tree_states(jobs, job, some)[0] == job
     assert cast("Agent", some.nodes["n2"]).questions == 1
 
 
 def test_no_start_beside_another_operation(tmp_path: Path) -> None:
-    jobs = ClusterJobs(tmp_path)
-    with jobs.alone("job"), pytest.raises(BusyError):
+    jobs = ClusterJobStore(tmp_path)
+    with jobs.lock("job"), pytest.raises(BusyError):
         start(cluster(n1=IDLE), jobs, StartRequest("job", ["true"], {}), ["n1"], {})
 
 
 def test_a_name_means_the_job_that_began_last(tmp_path: Path) -> None:
-    jobs, here = ClusterJobs(tmp_path), JobStore(tmp_path)
+    jobs, here = ClusterJobStore(tmp_path), JobStore(tmp_path)
     jobs.save(ClusterJob("job", 0, ["n1"], ["train"], "2026-01-01T00:00:00+00:00"))
     assert JobRecords(tmp_path).on_nodes("job") is not None
     began = JobRecord("job", 0, ["train"], "/", "log", "status", 1, 1, 2, "boot", "2026-01-02T00:00:00+00:00")
@@ -183,10 +183,10 @@ def test_epochs_go_on_from_what_nodes_have_seen(tmp_path: Path) -> None:
 def test_nodes_are_not_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who waits for a notice wants to know some times a second."""
     answers = [True, False]
-    monkeypatch.setattr(StillRuns, "_ask", lambda _: answers.pop(0))
-    runs = StillRuns(
-        ClusterJobs(Path("/nonexistent")), ClusterJob("a", 0, ["n1"], ["x"], ""), cluster(n1=None)
+    monkeypatch.setattr(RunningCheck, "_ask", lambda _: answers.pop(0))
+    runs = RunningCheck(
+        ClusterJobStore(Path("/nonexistent")), ClusterJob("a", 0, ["n1"], ["x"], ""), cluster(n1=None)
     )
     assert [runs() for _ in range(100)] == [True] * 100
-    monkeypatch.setattr(cluster_jobs, "_ASK", timedelta())
+    monkeypatch.setattr(cluster_jobs, "_POLL_INTERVAL", timedelta())
     assert not runs()

@@ -9,25 +9,25 @@ from random import Random
 
 import pytest
 
-from cw_snapshot.coordinator.diagnostics.link_faults import Comparison, Result
-from cw_snapshot.coordinator.diagnostics.link_rounds import Nic, most_rounds, networks_of, rounds
-from cw_snapshot.coordinator.diagnostics.link_test import TooLittleTimeError, absent, round_seconds
-from cw_snapshot.snapshot.network.netns import is_chosen
+from cw_snapshot.coordinator.diagnostics.link_faults import PathComparison, PathResult
+from cw_snapshot.coordinator.diagnostics.link_rounds import TestedNic, max_rounds, networks_of, rounds
+from cw_snapshot.coordinator.diagnostics.link_test import LinkTestTooShortError, missing_nics, round_seconds
+from cw_snapshot.snapshot.network.netns import matches_ifname
 
 
-def rails(nodes: int, prefix: int = 24) -> list[Nic]:
+def rails(nodes: int, prefix: int = 24) -> list[TestedNic]:
     return [
-        Nic(str(n), name, f"10.0.{k}.{n}/{prefix}")
+        TestedNic(str(n), name, f"10.0.{k}.{n}/{prefix}")
         for n in range(1, nodes + 1)
         for k, name in enumerate("ab")
     ]
 
 
-def named(nics: list[Nic], share: Callable[[str, str], float]) -> list[str]:
+def named(nics: list[TestedNic], share: Callable[[str, str], float]) -> list[str]:
     networks, random = networks_of(nics), Random(1)  # noqa: S311
     paths = chain.from_iterable(rounds(networks))
-    results = {path: Result(1e9 * random.uniform(0.7, 1) * share(*map(str, path))) for path in paths}
-    return [" ".join([f.state, f.kind, *f.nics]) for f in Comparison(networks, results, 2).faults()]
+    results = {path: PathResult(1e9 * random.uniform(0.7, 1) * share(*map(str, path))) for path in paths}
+    return [" ".join([f.state, f.kind, *f.nics]) for f in PathComparison(networks, results, 2).faults()]
 
 
 @pytest.mark.parametrize("prefix", [16, 24])
@@ -40,7 +40,7 @@ def test_every_path_once_in_disjoint_pairs(nodes: int, prefix: int) -> None:
     ]
     assert sorted(chain(*plan)) == sorted(wanted)
     assert all(len(set(chain(*paths))) == 2 * len(paths) for paths in plan)
-    assert len(plan) <= most_rounds(networks_of(nics))
+    assert len(plan) <= max_rounds(networks_of(nics))
 
 
 LEAF = {"1:a", "2:a"}
@@ -83,20 +83,20 @@ def test_a_network_that_is_built_slower_is_no_fault() -> None:
 
 
 def test_a_nic_that_is_gone() -> None:
-    assert [fault.nics for fault in absent(networks_of(rails(3)[:-1]), "123")] == [["3:b"]]
+    assert [fault.nics for fault in missing_nics(networks_of(rails(3)[:-1]), "123")] == [["3:b"]]
 
 
 def test_bridges_inside_the_nodes_are_no_network() -> None:
-    assert not networks_of([Nic(node, "br0", "172.18.0.1/16") for node in "12"])
+    assert not networks_of([TestedNic(node, "br0", "172.18.0.1/16") for node in "12"])
 
 
 def test_choosing_nics() -> None:
     choices = ("eth,ib", "=eth1", "=eth10", "^eth", "^=eth1")
-    assert [is_chosen(choice, "eth10") for choice in choices] == [True, False, True, False, True]
+    assert [matches_ifname(choice, "eth10") for choice in choices] == [True, False, True, False, True]
 
 
 def test_the_advised_time_suffices() -> None:
-    with pytest.raises(TooLittleTimeError) as refusal:
+    with pytest.raises(LinkTestTooShortError) as refusal:
         round_seconds(254, 60)
     assert "--within 117s" in refusal.value.fix
     assert 254 * round_seconds(254, 117) < 117

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.drill.isolation import places
-from cw_snapshot.coordinator.drill.progress_check import ranks_of
-from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, die_first, refuse_to_crowd
+from cw_snapshot.coordinator.drill.isolation import paths_to_protect
+from cw_snapshot.coordinator.drill.progress_check import group_by_rank
+from cw_snapshot.coordinator.drill.run import NoRoomForDrillError, check_free_memory, prefer_for_oom_kill
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.storage.format.commit import Commit
 
 MOUNTS = b"""\
@@ -32,7 +32,7 @@ MOUNTS = b"""\
 
 def test_what_is_protected() -> None:
     mounts = parse_mounts(MOUNTS)
-    found = places(mounts, ["/data", "/dev", "/home", "/proc", "/run", "/sys"])
+    found = paths_to_protect(mounts, ["/data", "/dev", "/home", "/proc", "/run", "/sys"])
     assert found == ["/data", "/data/my disk", "/home", "/run"]
 
 
@@ -45,15 +45,15 @@ def test_a_drill_takes_no_memory_from_jobs(monkeypatch: pytest.MonkeyPatch) -> N
             "a", "S", 0, datetime.now(UTC), (), summary={"take": {"pages": {"seen_bytes": needed}}}
         )
         with nullcontext() if fits else pytest.raises(NoRoomForDrillError, match="450 MiB"):
-            refuse_to_crowd(commit)
+            check_free_memory(commit)
     with subprocess.Popen(["sleep", "600"]) as process:
-        die_first([process.pid])
+        prefer_for_oom_kill([process.pid])
         assert Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "1000\n"
         process.kill()
 
 
 def test_processes_of_ranks() -> None:
-    launcher, first, loader, second = (Member(pid, pid) for pid in range(4))
-    found = ranks_of([launcher, first, loader, second], {first: 0, loader: 0, second: 1}.get)
+    launcher, first, loader, second = (TreeProcess(pid, pid) for pid in range(4))
+    found = group_by_rank([launcher, first, loader, second], {first: 0, loader: 0, second: 1}.get)
     assert found == {0: [first, loader], 1: [second]}
-    assert list(ranks_of([launcher, second], lambda _: None)) == [None]
+    assert list(group_by_rank([launcher, second], lambda _: None)) == [None]

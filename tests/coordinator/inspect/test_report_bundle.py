@@ -14,13 +14,17 @@ import pytest
 
 from cw_snapshot.coordinator.inspect import report_bundle
 from cw_snapshot.coordinator.inspect.report_bundle import (
-    Bundle,
+    ReportBundle,
     ReportExistsError,
     head_and_tail,
     make_report,
     write_report,
 )
-from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation, standing
+from cw_snapshot.coordinator.records.operation_records import (
+    OperationNotFoundError,
+    find_operation,
+    status_of,
+)
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.redaction import HIDDEN
 from cw_snapshot.coordinator.settings import Settings
@@ -117,7 +121,7 @@ def test_an_operation_under_way_and_one_that_died(tmp_path: Path, monkeypatch: p
         assert not any("memory\n" in text for text in report.members.values())
         record = json.loads((op.folder / "operation.json").read_text())
         record["command"]["starttime"] += 1
-        assert standing(record) == "died"
+        assert status_of(record) == "died"
 
 
 def test_long_logs_are_cut_at_lines(tmp_path: Path) -> None:
@@ -137,7 +141,7 @@ def test_long_logs_are_cut_at_lines(tmp_path: Path) -> None:
 
 def test_a_report_is_for_its_owner_and_replaces_nothing(tmp_path: Path) -> None:
     target = tmp_path / "report"
-    bundle = Bundle("op", "take", "job", "ok", {"a": "1"})
+    bundle = ReportBundle("op", "take", "job", "ok", {"a": "1"})
     write_report(bundle, target, force=False)
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
     with pytest.raises(ReportExistsError):

@@ -6,23 +6,29 @@ from dataclasses import replace
 
 import pytest
 
-from cw_snapshot.coordinator.inspect.risk import Event, JobFacts, Level, by_urgency, judge
-from cw_snapshot.coordinator.policy.jobs.state import Story
+from cw_snapshot.coordinator.inspect.risk import (
+    JobOverview,
+    RiskLevel,
+    TimelineEvent,
+    assess_risk,
+    by_urgency,
+)
+from cw_snapshot.coordinator.policy.jobs.state import JobStats
 
 NOW = 1_800_000_000  # a Friday, 08:00 UTC
 
 
 def story(**changes):
-    return Story(
+    return JobStats(
         schedule={"every": 600, "cron": None, "timezone": "UTC", "start_after": 0, "jitter": 0} | changes
     )
 
 
 def taken(ago, outcome="ok", kind="snapshot", **more):
-    return Event(f"s{ago}", kind, NOW - ago, outcome, **more)
+    return TimelineEvent(f"s{ago}", kind, NOW - ago, outcome, **more)
 
 
-JOB = JobFacts("a", "running", NOW - 90000, story=story(), snapshots=[taken(100)])
+JOB = JobOverview("a", "running", NOW - 90000, story=story(), snapshots=[taken(100)])
 AGAIN = {"incarnation": 1, "started": NOW - 50}
 
 
@@ -40,7 +46,7 @@ AGAIN = {"incarnation": 1, "started": NOW - 50}
         ({"snapshots": [taken(-900)]}, "RISK", None, "clock"),
         ({"operations": [taken(9, "died", "take")]}, "RISK", 100, "take failed"),
         ({"operations": [taken(200, "died", "take"), taken(9, "busy", "take")]}, "SAFE", 100, ""),
-        ({"story": Story()}, "WATCH", 100, "no schedule"),
+        ({"story": JobStats()}, "WATCH", 100, "no schedule"),
         (AGAIN, "WATCH", 50, "first snapshot"),
         (AGAIN | {"restored_from": "s100"}, "SAFE", 50, ""),
         (AGAIN | {"restored_from": "deleted"}, "RISK", None, "gone"),
@@ -51,16 +57,16 @@ AGAIN = {"incarnation": 1, "started": NOW - 50}
     ],
 )
 def test_verdicts(changes, level, loss, reason):
-    verdict = judge(replace(JOB, **changes), NOW, runner=True)
+    verdict = assess_risk(replace(JOB, **changes), NOW, runner=True)
     assert (verdict.level.name, verdict.loss) == (level, loss)
     assert reason in "".join(verdict.reasons)
 
 
 def test_a_schedule_without_a_runner_protects_nothing():
-    assert judge(JOB, NOW, runner=False).level is Level.RISK
+    assert assess_risk(JOB, NOW, runner=False).level is RiskLevel.RISK
 
 
 def test_the_costliest_comes_first():
     jobs = [JOB, replace(JOB, id="wide", nodes=["a", "b"]), replace(JOB, id="zero", snapshots=[])]
-    verdicts = sorted((judge(job, NOW, runner=True) for job in jobs), key=by_urgency)
+    verdicts = sorted((assess_risk(job, NOW, runner=True) for job in jobs), key=by_urgency)
     assert [verdict.job.id for verdict in verdicts] == ["zero", "wide", "a"]

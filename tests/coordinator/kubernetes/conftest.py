@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.kubernetes.api import Api
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi
 from cw_snapshot.lab import certificates
 
 
@@ -26,7 +26,7 @@ def answers() -> dict[str, Any]:
 
 
 @pytest.fixture
-def api(answers: dict[str, Any], tmp_path: Path) -> Iterator[Api]:
+def api(answers: dict[str, Any], tmp_path: Path) -> Iterator[KubernetesApi]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             known = self.headers["Authorization"] == "Bearer good"
@@ -40,7 +40,7 @@ def api(answers: dict[str, Any], tmp_path: Path) -> Iterator[Api]:
                 self.wfile.write(answer if isinstance(answer, bytes) else json.dumps(answer).encode())
 
     account = tmp_path / "account"
-    certificates.make("test", {"api": "127.0.0.1"}, account)
+    certificates.write_certificates("test", {"api": "127.0.0.1"}, account)
     (account / "ca.pem").rename(account / "ca.crt")
     (account / "token").write_text("good\n")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -48,5 +48,5 @@ def api(answers: dict[str, Any], tmp_path: Path) -> Iterator[Api]:
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        yield Api("127.0.0.1", server.server_port, account, timedelta(minutes=2))
+        yield KubernetesApi("127.0.0.1", server.server_port, account, timedelta(minutes=2))
         server.shutdown()

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.kubernetes.peers import addresses_of
-from cw_snapshot.coordinator.kubernetes.pods import Pod
+from cw_snapshot.coordinator.kubernetes.pods import PodInfo
 from cw_snapshot.lab import certificates
 
 
-def test_each_call_reads_the_token(api: Api, answers: dict[str, Any]) -> None:
+def test_each_call_reads_the_token(api: KubernetesApi, answers: dict[str, Any]) -> None:
     answers["/a"] = {"b": 1}
     assert (api.get("/a", dict), api.get("/missing", dict)) == ({"b": 1}, None)
     (api.account / "token").write_text("rotated")
@@ -24,8 +24,8 @@ def test_each_call_reads_the_token(api: Api, answers: dict[str, Any]) -> None:
         api.get("/a", dict)
 
 
-def test_a_server_of_another_authority_is_refused(api: Api, tmp_path: Path) -> None:
-    certificates.make("other", {}, tmp_path / "other")
+def test_a_server_of_another_authority_is_refused(api: KubernetesApi, tmp_path: Path) -> None:
+    certificates.write_certificates("other", {}, tmp_path / "other")
     (tmp_path / "other/ca.pem").replace(api.account / "ca.crt")
     with pytest.raises(KubernetesApiError, match="CERTIFICATE_VERIFY_FAILED"):
         api.get("/a", dict)
@@ -34,19 +34,19 @@ def test_a_server_of_another_authority_is_refused(api: Api, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("answer", "why"), [(403, "403 Forbidden"), (302, "302 Found"), (b"<p>", "unexpected")]
 )
-def test_bad_answers_are_named(api: Api, answers: dict[str, Any], answer: Any, why: str) -> None:
+def test_bad_answers_are_named(api: KubernetesApi, answers: dict[str, Any], answer: Any, why: str) -> None:
     answers["/a"] = answer
     with pytest.raises(KubernetesApiError, match=f"/a: {why}"):
         api.get("/a", dict)
 
 
-def test_a_dripping_answer_meets_the_deadline(api: Api, answers: dict[str, Any]) -> None:
+def test_a_dripping_answer_meets_the_deadline(api: KubernetesApi, answers: dict[str, Any]) -> None:
     answers["/a"] = ...
     with pytest.raises(KubernetesApiError, match=r"no complete answer|timed out"):
         replace(api, limit=timedelta(seconds=0.3)).get("/a", dict)
 
 
-def test_a_watch_returns_at_the_first_event(api: Api, answers: dict[str, Any]) -> None:
+def test_a_watch_returns_at_the_first_event(api: KubernetesApi, answers: dict[str, Any]) -> None:
     answers["/a"] = ...
     api.wait_for_change("/a", "1", timedelta(hours=1))
 
@@ -61,8 +61,8 @@ _JSON = st.recursive(
 
 @settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 @given(part=_JSON)
-def test_any_document_is_parsed_or_refused(api: Api, answers: dict[str, Any], part: Any) -> None:
+def test_any_document_is_parsed_or_refused(api: KubernetesApi, answers: dict[str, Any], part: Any) -> None:
     answers["/a"] = {"metadata": part, "spec": part, "items": [part]}
-    for parse in (Pod.from_json, addresses_of):
+    for parse in (PodInfo.from_json, addresses_of):
         with suppress(KubernetesApiError):
             api.get("/a", parse)

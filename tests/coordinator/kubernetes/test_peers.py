@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.kubernetes.api import Api, KubernetesApiError
+from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.kubernetes.certificates import issue
-from cw_snapshot.coordinator.kubernetes.peers import Peers, addresses_of
+from cw_snapshot.coordinator.kubernetes.peers import ClusterFileWriter, addresses_of
 from cw_snapshot.coordinator.protocol.tls import CertificateError
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/ours/endpointslices"
@@ -28,8 +28,10 @@ def test_a_new_pod_wins_over_a_terminating_one() -> None:
     assert addresses_of(listed) == {"a": "127.0.0.2:7431", "b": "[::1]:7431"}
 
 
-def test_the_cluster_file_follows_the_pods(api: Api, answers: dict[str, Any], tmp_path: Path) -> None:
-    peers, file = Peers(api, "ours", "agents", tmp_path), tmp_path / "cluster.json"
+def test_the_cluster_file_follows_the_pods(
+    api: KubernetesApi, answers: dict[str, Any], tmp_path: Path
+) -> None:
+    peers, file = ClusterFileWriter(api, "ours", "agents", tmp_path), tmp_path / "cluster.json"
     answers[SLICES] = slices(moved="127.0.0.1", replaced="127.0.0.2", deleted="127.0.0.3")
     peers.refresh(0)
     answers |= {SLICES: slices(moved="127.0.0.4"), "/api/v1/nodes/replaced": {"kind": "Node"}}

@@ -40,7 +40,7 @@ def test_a_listener_is_followed_until_it_is_home() -> None:
 def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:
     job = moved(("n2", "n3"), ("n4", "n2"))
     old = [OldTree(node, NODES[node], []) for node in job.nodes]
-    leads = place(old, ["n5", "n6", "n7"], NODES).after_moves(asdict(job)).leads
+    leads = place(old, ["n5", "n6", "n7"], NODES).after_migrations(asdict(job)).redirect_table
     assert (leads["tcp 10.0.0.2 80"], leads["tcp 10.0.0.4 80"]) == ("10.0.0.6", "10.0.0.7")
 
 

@@ -70,10 +70,10 @@ def test_an_owners_operations_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(calls, "EACH", 1)
     monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
     agent, alice = Agent("n1", Settings(state_dir=tmp_path)), {"via": "socket", "uid": 1001}
-    monkeypatch.setattr(agent, "admit", lambda *_: alice)
+    monkeypatch.setattr(agent, "authenticate", lambda *_: alice)
     call: Any = Call()
     begin = wire.Begin(epoch=1, operation="op", job="job", take=wire.BeginTake())
-    with agent.calls.answering("operate", alice):
+    with agent.calls.counting("operate", alice):
         (answer,) = agent.operate(iter([wire.ToNode(begin=begin)]), call)
     assert "limit on operations of an owner" in from_text(answer.vote.json, "n1").message
     assert Epochs(tmp_path / "epochs.json").begin("job/0", 1), "it took no turn"

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.lease_witness import Witness
+from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.state import StateDamagedError
 
@@ -31,17 +31,17 @@ def book(tmp_path: Path) -> Path:
 
 
 def test_a_request_is_granted_once_by_its_witness_until_the_fence(book: Path, tmp_path: Path) -> None:
-    assert Witness("c", tmp_path).renew(REQUEST) is None
-    witness = Witness("a", tmp_path)
+    assert LeaseWitness("c", tmp_path).renew(REQUEST) is None
+    witness = LeaseWitness("a", tmp_path)
     assert [witness.renew(datagram) for datagram in (GRANT, REQUEST, REQUEST)] == [None, GRANT, None]
     witness.answer({"job": "j", "fence": 7})
-    assert Witness("a", tmp_path).renew(REQUEST) is None
+    assert LeaseWitness("a", tmp_path).renew(REQUEST) is None
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"schema": "cw-snapshot/lease-book/1"}'])
 def test_a_damaged_book_is_no_evidence(book: Path, tmp_path: Path, text: str) -> None:
     book.write_text(text)
-    witness = Witness("a", tmp_path)
+    witness = LeaseWitness("a", tmp_path)
     with pytest.raises(StateDamagedError):
         witness.answer({"job": "j", "fence": 7})
 
@@ -51,7 +51,7 @@ def test_only_silent_jobs_are_forgotten(
     book: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renews: bool
 ) -> None:
     os.utime(book, (0, 0))
-    witness, later = Witness("a", tmp_path), lease_renewals.now() + 86400
+    witness, later = LeaseWitness("a", tmp_path), lease_renewals.now() + 86400
     monkeypatch.setattr(lease_renewals, "now", lambda: later)
     if renews:
         witness.renew(REQUEST)
@@ -63,6 +63,6 @@ def test_only_silent_jobs_are_forgotten(
 @given(st.integers(0, len(REQUEST)), st.integers(0, 9), st.binary(max_size=9) | st.just(b"[" * 1100))
 def test_no_changed_datagram_passes(at: int, length: int, instead: bytes) -> None:
     datagram = REQUEST[:at] + instead + REQUEST[at + length :]
-    assert bool(lease_renewals.checked(datagram, lease_renewals.ASK, {"j": "abcd"}.get)) == (
+    assert bool(lease_renewals.verify_renewal(datagram, lease_renewals.ASK, {"j": "abcd"}.get)) == (
         datagram == REQUEST
     )

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.node.spawner import COMM, Workers
+from cw_snapshot.coordinator.node.spawner import COMM, WorkerLauncher
 from tests.engine import eventually
 
 PROGRAM = """
@@ -33,7 +33,7 @@ sys.exit(spawning.serve(words, main, ["release"]) if words[0] == spawning.SPAWNE
 
 
 class Started:
-    def __init__(self, workers: Workers, *needs: str) -> None:
+    def __init__(self, workers: WorkerLauncher, *needs: str) -> None:
         self.connection, theirs = socket.socketpair()
         with theirs:
             self.process = workers.start(theirs, needs)
@@ -51,14 +51,14 @@ class Started:
 
 
 @pytest.fixture
-def workers(tmp_path: Path) -> Iterator[Workers]:
+def workers(tmp_path: Path) -> Iterator[WorkerLauncher]:
     (tmp_path / "program.py").write_text(PROGRAM)
     (tmp_path / "release.py").write_text("NAME = 'old'")
-    with closing(Workers([sys.executable, str(tmp_path / "program.py")], "n1", os.environ)) as made:
+    with closing(WorkerLauncher([sys.executable, str(tmp_path / "program.py")], "n1", os.environ)) as made:
         yield made
 
 
-def test_workers_share_imports_and_nothing_else(workers: Workers) -> None:
+def test_workers_share_imports_and_nothing_else(workers: WorkerLauncher) -> None:
     first, second = Started(workers, "colorsys", "not_installed"), Started(workers)
     assert first.parent == second.parent
     assert Path(f"/proc/{first.parent}/comm").read_text().strip() == COMM
@@ -70,7 +70,7 @@ def test_workers_share_imports_and_nothing_else(workers: Workers) -> None:
 
 
 @pytest.mark.parametrize("gone", ["agent", "spawner"])
-def test_workers_outlive_the_spawner(workers: Workers, gone: str) -> None:
+def test_workers_outlive_the_spawner(workers: WorkerLauncher, gone: str) -> None:
     first, second = Started(workers), Started(workers)
     assert first.parent != os.getpid()
     if gone == "agent":
@@ -83,7 +83,7 @@ def test_workers_outlive_the_spawner(workers: Workers, gone: str) -> None:
     assert (first.end(0), second.end(-9), third.end(0)) == (0, -9, 0)
 
 
-def test_the_first_worker_after_an_upgrade_is_new(workers: Workers, tmp_path: Path) -> None:
+def test_the_first_worker_after_an_upgrade_is_new(workers: WorkerLauncher, tmp_path: Path) -> None:
     before = Started(workers)
     (tmp_path / "release.py").write_text("NAME = 'newer'")
     after = Started(workers)
@@ -91,7 +91,7 @@ def test_the_first_worker_after_an_upgrade_is_new(workers: Workers, tmp_path: Pa
     assert before.end(0) == after.end(0) == 0
 
 
-def test_a_release_without_a_spawner(workers: Workers, tmp_path: Path) -> None:
+def test_a_release_without_a_spawner(workers: WorkerLauncher, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM.replace("words[0] == spawning.SPAWNER", "False"))
     cold = Started(workers)
     assert (cold.parent, cold.end(5)) == (os.getpid(), 5)

@@ -5,13 +5,13 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from cw_snapshot.coordinator.node.operations.participant import Work
-from cw_snapshot.coordinator.node.worker import Worker, settings_for
-from cw_snapshot.coordinator.protocol.barrier import TAKE, Member, Phase
-from cw_snapshot.coordinator.protocol.node_requests import TakeOrder
+from cw_snapshot.coordinator.node.operations.participant import Participant
+from cw_snapshot.coordinator.node.worker import OperationWorker, settings_for
+from cw_snapshot.coordinator.protocol.barrier import TAKE, BarrierParticipant, Phase
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
-from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import ExitCode
@@ -32,17 +32,17 @@ def test_the_coordinator_decides_for_all_nodes() -> None:
 
 def test_the_coordinator_decides_how_much_is_carried() -> None:
     for size in 0, 5 << 30:
-        begin = to_wire(TakeOrder("job"), Settings(carry_size=size), gpu=False)
+        begin = to_wire(NodeTakeRequest("job"), Settings(carry_size=size), gpu=False)
         assert settings_for(wire.Begin.FromString(begin.SerializeToString()), Settings()).carry_size == size
 
 
-class Unlucky(Work):
+class Unlucky(Participant):
     """Work that can't be undone."""
 
     stopped_since = None
     pause_limit = 60.0
 
-    def do(self, phase: Phase) -> dict[str, Any]:
+    def run_phase(self, phase: Phase) -> dict[str, Any]:
         return {}
 
     def finish(self, *, durable: bool) -> None: ...
@@ -55,11 +55,11 @@ def test_harm_in_the_undoing_is_told() -> None:
     """Also by a node that was not to blame, and was told to give up."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        coordinator = Frames(ours)
+        coordinator = FramedSocket(ours)
         for phase in (Phase.OPEN, Phase.ABORT):
             coordinator.send(wire.ToNode(command=wire.Command(epoch=1, phase=phase)))
         ours.shutdown(socket.SHUT_WR)
-        Worker(Frames(theirs), Member(1, "n1", TAKE)).run(Unlucky())
+        OperationWorker(FramedSocket(theirs), BarrierParticipant(1, "n1", TAKE)).run(Unlucky())
         theirs.shutdown(socket.SHUT_WR)
         votes = [coordinator.receive(wire.FromNode()) for _ in range(2)]
     assert [vote and vote.vote.yes for vote in votes] == [True, False]

@@ -7,16 +7,16 @@ import pytest
 from cw_snapshot.coordinator.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations import connections
 from cw_snapshot.snapshot.tcp import resets
-from cw_snapshot.snapshot.tcp.in_transit import ConnectionInTransitError, Unheld
+from cw_snapshot.snapshot.tcp.in_transit import ConnectionInTransitError, InTransitEnd
 from tests.coordinator.migration.test_rerouting import JOB, NODES, tcp
 
-QUEUED = Unheld("10.0.0.2", 80, "10.0.0.1", 5, queued=True, complete=False, empty=False)
-CLOSED = Unheld("10.0.0.2", 5, "10.0.0.2", 80, queued=False, complete=False, empty=False)
+QUEUED = InTransitEnd("10.0.0.2", 80, "10.0.0.1", 5, queued=True, complete=False, empty=False)
+CLOSED = InTransitEnd("10.0.0.2", 5, "10.0.0.2", 80, queued=False, complete=False, empty=False)
 
 
 def test_an_end_is_told_to_the_tree_that_has_its_remote_address() -> None:
     dumps = {"n1": {"addresses": ["10.0.0.1"]}, "n2": {"addresses": ["10.0.0.2"], "unheld": [list(QUEUED)]}}
-    assert connections.briefs(dumps | {"older agent": {}}) == {"n1": {"unheld": [QUEUED]}}
+    assert connections.ends_by_participant(dumps | {"older agent": {}}) == {"n1": {"unheld": [QUEUED]}}
 
 
 def test_data_of_a_client_that_has_closed_counts_if_it_came_from_a_node_of_the_job() -> None:
@@ -47,4 +47,7 @@ def test_a_move_names_and_resets_what_leads_outside() -> None:
 
 def test_a_restore_resets_only_what_has_its_other_end_in_no_tree() -> None:
     client = [tcp("10.0.0.1:5", "10.9.9.9:80"), tcp("10.0.0.1:6", "10.0.0.2:80")]
-    assert resets.outside([client, [tcp(":::80"), tcp("10.0.0.2:80", "10.0.0.1:5")]]) == [[(6, 80)], []]
+    assert resets.external_connections([client, [tcp(":::80"), tcp("10.0.0.2:80", "10.0.0.1:5")]]) == [
+        [(6, 80)],
+        [],
+    ]

@@ -12,9 +12,9 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.coordinator.operations.phase_driver import Conductor
-from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, Outcome, Phase
-from cw_snapshot.coordinator.protocol.transport import Arrived, Ended
+from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
+from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.transport import InboxMessage, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
@@ -25,10 +25,10 @@ EPOCH = 7
 NODES = ("n1", "n2")
 PAUSE = (Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO)
 
-Answer = Callable[[str, Phase], list[wire.Vote | Ended]]
+Answer = Callable[[str, Phase], list[wire.Vote | StreamEnded]]
 
 
-def yes(node: str, phase: Phase) -> list[wire.Vote | Ended]:
+def yes(node: str, phase: Phase) -> list[wire.Vote | StreamEnded]:
     return [wire.Vote(epoch=EPOCH, phase=phase.value, yes=True, json=json.dumps({"by": node}))]
 
 
@@ -41,28 +41,30 @@ class Links:
     """Nodes that answer at once; the real ones are in `tests/lab`."""
 
     def __init__(self, answer: Answer = yes) -> None:
-        self.inbox: queue.Queue[Arrived] = queue.Queue()
+        self.inbox: queue.Queue[InboxMessage] = queue.Queue()
         self.told: list[Phase] = []
         self.collecting: dict[Phase, bool] = {}
         self._answer = answer
 
-    def tell(self, phase: Phase) -> None:
+    def send_phase(self, phase: Phase) -> None:
         self.told.append(phase)
         self.collecting[phase] = gc.isenabled()
         if phase is not Phase.ABORT:
             for node in NODES:
                 for what in self._answer(node, phase):
-                    self.inbox.put(Arrived(node, what if isinstance(what, Ended) else answer_of(what, node)))
+                    self.inbox.put(
+                        InboxMessage(node, what if isinstance(what, StreamEnded) else answer_of(what, node))
+                    )
 
     def close(self) -> None:
         for node in NODES:
-            self.inbox.put(Arrived(node, Ended(None)))
+            self.inbox.put(InboxMessage(node, StreamEnded(None)))
 
 
-def lead(links: Links, seconds: float = 5.0) -> tuple[Conductor, Barrier]:
+def lead(links: Links, seconds: float = 5.0) -> tuple[PhaseDriver, Barrier]:
     barrier = Barrier(EPOCH, NODES, TAKE)
     limits = dict.fromkeys(TAKE, timedelta(seconds=seconds))
-    conductor = Conductor(barrier, links, limits, lambda *_: None)  # type: ignore[arg-type]
+    conductor = PhaseDriver(barrier, links, limits, lambda *_: None)  # type: ignore[arg-type]
     return conductor, barrier
 
 
@@ -79,10 +81,10 @@ def test_all_phases_in_order_and_what_each_node_told() -> None:
     conductor, barrier = lead(links)
     result = conductor.run()
     assert tuple(links.told) == TAKE
-    assert barrier.outcome is Outcome.DONE
+    assert barrier.outcome is BarrierOutcome.DONE
     assert result.facts[Phase.SHADOW] == {"n1": {"by": "n1"}, "n2": {"by": "n2"}}
     assert list(result.times) == [phase.value for phase in TAKE]
-    assert conductor.settle(timedelta(seconds=5)) == frozenset()
+    assert conductor.wait_for_participants(timedelta(seconds=5)) == frozenset()
 
 
 def test_nothing_is_collected_in_the_pause() -> None:
@@ -93,7 +95,7 @@ def test_nothing_is_collected_in_the_pause() -> None:
 
 @pytest.mark.parametrize("phase", TAKE, ids=str)
 def test_a_no_ends_it_for_all(phase: Phase) -> None:
-    def refuse(node: str, told: Phase) -> list[wire.Vote | Ended]:
+    def refuse(node: str, told: Phase) -> list[wire.Vote | StreamEnded]:
         return [no(told, "here it can't be done")] if (node, told) == ("n2", phase) else yes(node, told)
 
     links = Links(refuse)
@@ -109,21 +111,21 @@ def test_a_node_that_says_nothing_is_named() -> None:
     conductor, barrier = lead(silent, seconds=0.05)
     conductor.run()
     assert silent.told[-1] is Phase.ABORT
-    assert barrier.outcome is Outcome.ABORTED
+    assert barrier.outcome is BarrierOutcome.ABORTED
     assert barrier.why == ["no answer to shadow from n2 within 0.05 s"]
 
 
 def test_a_stream_that_broke_leaves_its_node_unsure() -> None:
     broken = InternalError(what="the stream broke")
 
-    def die(node: str, phase: Phase) -> list[wire.Vote | Ended]:
-        return [Ended(broken)] if (node, phase) == ("n1", Phase.STOP) else yes(node, phase)
+    def die(node: str, phase: Phase) -> list[wire.Vote | StreamEnded]:
+        return [StreamEnded(broken)] if (node, phase) == ("n1", Phase.STOP) else yes(node, phase)
 
     links = Links(die)
     conductor, _ = lead(links)
     assert conductor.run().errors == {"n1": broken}
     assert links.told[-1] is Phase.ABORT
-    assert conductor.settle(timedelta(seconds=5)) == {"n1"}
+    assert conductor.wait_for_participants(timedelta(seconds=5)) == {"n1"}
 
 
 @pytest.mark.parametrize("error", [InterruptedBySignalError(name="SIGTERM"), KeyError("a fault")], ids=repr)
@@ -137,7 +139,7 @@ def test_what_ends_the_coordinator_lets_every_node_go(error: Exception) -> None:
     with suppress(KeyError):  # a signal is one of the ends in good order, a fault is not hidden
         conductor.run(before)
     assert links.told == [Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.ABORT]
-    assert barrier.outcome is Outcome.ABORTED
+    assert barrier.outcome is BarrierOutcome.ABORTED
 
 
 def test_a_signal_whose_error_was_swallowed_still_aborts() -> None:
@@ -152,5 +154,5 @@ def test_a_signal_whose_error_was_swallowed_still_aborts() -> None:
     with interruptible():
         assert "SIGTERM" in str(conductor.run(before).raised)
     assert Phase.STOP not in links.told
-    assert barrier.outcome is not Outcome.DONE
+    assert barrier.outcome is not BarrierOutcome.DONE
     assert lead(Links())[0].run().raised is None

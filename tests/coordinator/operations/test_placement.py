@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.operations.placement import (
     OldTree,
     PlacementError,
     choose_nodes,
-    member_names,
+    participant_names,
     place,
 )
 
@@ -152,8 +152,8 @@ def test_interfaces_of_other_names_in_their_order() -> None:
 
 
 def test_member_names() -> None:
-    assert member_names(["a", "b"]) == ["a", "b"]
-    assert member_names(["a", "b", "a"]) == ["a#0", "b", "a#2"]
+    assert participant_names(["a", "b"]) == ["a", "b"]
+    assert participant_names(["a", "b", "a"]) == ["a#0", "b", "a#2"]
 
 
 @pytest.mark.parametrize(("far", "redirected"), [("192.0.2.1:443", False), ("10.9.0.1:5000", True)])

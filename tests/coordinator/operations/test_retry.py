@@ -8,13 +8,13 @@ import pytest
 
 from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
 from cw_snapshot.coordinator.operations import retry
-from cw_snapshot.coordinator.operations.phase_driver import Conducted
+from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier
 from cw_snapshot.coordinator.protocol.wire.remote_errors import from_text, to_text
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.guard import GuardActedError, JobHarmedError
+from cw_snapshot.snapshot.guard import GuardTookOverError, JobHarmedError
 from cw_snapshot.snapshot.take_errors import TreeChangedError
 
 RACE = from_text(to_text(TreeChangedError()), "n1")
@@ -36,12 +36,12 @@ def attempts(monkeypatch, failures, error, **result):
         barrier = Barrier(1, ["n1", "n2"], TAKE)
         barrier.begin()
         barrier.fail("it failed")
-        attempt.conducted = Conducted(barrier, **result)
+        attempt.conducted = OperationResult(barrier, **result)
         if len(made) <= failures:
             raise error
 
     try:
-        retry.retried(run)
+        retry.with_retries(run)
     except CwError as raised:
         assert raised is error
     return len(made), [one["code"] for one in made[-1].earlier]
@@ -53,7 +53,7 @@ def test_a_race_is_repeated_and_reported(monkeypatch):
 
 
 def test_an_error_that_is_its_own_cause_is_not_repeated(monkeypatch):
-    error = GuardActedError()
+    error = GuardTookOverError()
     error.__cause__ = error
     assert attempts(monkeypatch, 1, error) == (1, [])
 
@@ -67,10 +67,10 @@ def test_attempts_are_bounded(monkeypatch):
 @pytest.mark.parametrize(
     ("error", "result"),
     [
-        (GuardActedError(), {}),
+        (GuardTookOverError(), {}),
         (JobHarmedError(), {"errors": {"n1": RACE}}),
         (JobEndedError(cause=""), {"errors": {"n1": RACE}}),
-        (aborted(), {"errors": {"n1": RACE, "n2": GuardActedError()}}),
+        (aborted(), {"errors": {"n1": RACE, "n2": GuardTookOverError()}}),
         (aborted(), {"errors": {"n1": RACE}, "silent": frozenset({"n2"})}),
         (aborted(), {"errors": {"n1": RACE}, "raised": InterruptedBySignalError(name="SIGINT")}),
     ],

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.node.operations.take import TakeWork
+from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
 from cw_snapshot.coordinator.operations import local_transport
-from cw_snapshot.coordinator.operations.executor import Quiet
-from cw_snapshot.coordinator.operations.local_executor import ThisMachine
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -26,7 +26,7 @@ from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.guard import JobHarmedError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.timing import PauseTimes
 from cw_snapshot.storage.format.index import ChunkIndex
 
@@ -61,9 +61,9 @@ class Store:
 def take_of(root: int, state: Path, progress: Any = None) -> None:
     take(
         TakeRequest("job", root),
-        ThisMachine(JobRecords(state), Settings(state)),
+        LocalExecutor(JobRecords(state), Settings(state)),
         Store(),
-        progress or Quiet(),
+        progress or NoProgress(),
     )
 
 
@@ -75,10 +75,10 @@ def failing(
     monkeypatch: pytest.MonkeyPatch,
     record: JobRecord | None = None,
 ) -> None:
-    def preflight(work: TakeWork) -> None:
+    def preflight(work: TakeParticipant) -> None:
         work._node, work._root_start, work._record = node, started, record
 
-    monkeypatch.setattr(TakeWork, "_preflight", preflight)
+    monkeypatch.setattr(TakeParticipant, "_preflight", preflight)
     take_of(root, tmp_path)
 
 
@@ -129,11 +129,11 @@ def test_a_job_that_ended_while_it_was_looked_at(tmp_path: Path, monkeypatch: py
     """Whichever process was missed first; one of a job that goes on is another matter."""
     with subprocess.Popen(["sleep", "600"]) as process:
 
-        def gone(work: TakeWork) -> None:
+        def gone(work: TakeParticipant) -> None:
             work._root_start = procfs.read_stat(process.pid).starttime
             raise procfs.ProcessGoneError(pid=7)
 
-        monkeypatch.setattr(TakeWork, "_preflight", gone)
+        monkeypatch.setattr(TakeParticipant, "_preflight", gone)
         with pytest.raises(procfs.ProcessGoneError):
             take_of(process.pid, tmp_path)
         process.kill()
@@ -168,7 +168,7 @@ def test_a_job_that_ended_of_a_dying_criu(
     record = new_record(
         "job",
         0,
-        Launched(process.pid, 1, 2),
+        LaunchedTree(process.pid, 1, 2),
         root=2,
         command=[],
         folder="/",

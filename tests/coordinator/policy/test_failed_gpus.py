@@ -8,10 +8,10 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 
-from cw_snapshot.coordinator.policy.healing.health_checker import Examiner, Pulse
-from cw_snapshot.coordinator.policy.healing.health_issues import Gpu, Readings
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, SensorReadings
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.settings import Settings
 from tests.coordinator.policy.ward import Ward
 
@@ -41,12 +41,14 @@ def test_only_once_the_job_has_failed(ward: Ward) -> None:
 def test_a_gpu_that_needs_a_reset_is_the_cause_of_a_failure(
     ward: Ward, tmp_path: Path, action: int, nodes: list[str]
 ) -> None:
-    def read(asked: list[str], *_: object, **__: object) -> dict[str, Readings]:
-        return {node: Readings(gpus=[Gpu(index=0, action=action * (node == "b"))]) for node in asked}
+    def read(asked: list[str], *_: object, **__: object) -> dict[str, SensorReadings]:
+        return {
+            node: SensorReadings(gpus=[GpuReading(index=0, action=action * (node == "b"))]) for node in asked
+        }
 
-    real = Examiner(Settings(tmp_path), {})
+    real = HealthChecker(Settings(tmp_path), {})
     ward.ended = ward.failed = True
-    with patch.object(real, "_read", read), patch.object(ward, "examine", real.examine):
+    with patch.object(real, "_read_sensors", read), patch.object(ward, "check_health", real.check_health):
         ward.wait()
     assert ward.job.nodes == nodes
 
@@ -90,7 +92,7 @@ def test_a_silent_driver_is_awaited_for_a_while(ward: Ward, seconds: float, reco
 
 def test_the_second_try_does_not_go_back_to_the_broken_node(ward: Ward) -> None:
     ward.sick, ward.job = {"b"}, replace(ward.job, leaving=["b"])
-    with patch.object(ward, "pulse", return_value=Pulse(lost=["b"])):
+    with patch.object(ward, "liveness", return_value=Liveness(lost=["b"])):
         ward.wait()
     assert ward.job.nodes == ["a", "c"]
 
@@ -105,7 +107,7 @@ def test_tries_are_limited(ward: Ward) -> None:
 @pytest.mark.parametrize(("status", "failed"), [(0, False), (1, True), (137, True), (143, False)])
 def test_a_stop_from_another_machine_is_no_failure(tmp_path: Path, status: int, failed: bool) -> None:
     """All that we see of it is the status after SIGTERM."""
-    ClusterJobs(tmp_path).save(job := ClusterJob("j", 0, ["a"], [], ""))
+    ClusterJobStore(tmp_path).save(job := ClusterJob("j", 0, ["a"], [], ""))
     agent, cluster = MagicMock(), MagicMock()
     agent.job.return_value = wire.JobFacts(state=wire.JobFacts.ENDED, exit_code=status)
     agent.ask.return_value = {
@@ -113,5 +115,5 @@ def test_a_stop_from_another_machine_is_no_failure(tmp_path: Path, status: int, 
         "idle": True,
     }
     cluster.nodes, cluster.connect.return_value.__enter__.return_value = ["a"], {"a": agent}
-    with patch.object(Examiner, "_cluster", return_value=cluster):
-        assert Examiner(Settings(tmp_path), {}).pulse(job) == Pulse(ended=True, failed=failed)
+    with patch.object(HealthChecker, "_cluster", return_value=cluster):
+        assert HealthChecker(Settings(tmp_path), {}).liveness(job) == Liveness(ended=True, failed=failed)

@@ -17,20 +17,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.cluster.agents import NoClusterError
-from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
+from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.healing import healer
-from cw_snapshot.coordinator.policy.healing.decisions import Chart
-from cw_snapshot.coordinator.policy.healing.health_checker import Examiner, Pulse
-from cw_snapshot.coordinator.policy.healing.health_issues import of_command
-from cw_snapshot.coordinator.policy.healing.state_store import Charts
-from cw_snapshot.coordinator.policy.jobs.discovery import movable_jobs
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.subprocesses import Ended
+from cw_snapshot.coordinator.policy.healing.decisions import HealingState
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_issues import issues_from_command
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs, OpenMove
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError
 from tests.coordinator.policy.ward import RECOVERED, Ward, rules_with
 
@@ -102,14 +102,14 @@ def test_a_fatal_fault_is_only_reported(ward: Ward, ended: bool) -> None:
 
 
 def test_a_slow_rank_moves_once_and_only_if_it_stays_slow(ward: Ward) -> None:
-    slow = Verdict("rank", "b", 1)
+    slow = Straggler("rank", "b", 1)
     for verdict in (
         slow,
         slow,
-        Verdict("none"),
-        *[Verdict("link")] * 3,
+        Straggler("none"),
+        *[Straggler("link")] * 3,
         slow,
-        Verdict("unknown"),
+        Straggler("unknown"),
         slow,
         slow,
     ):
@@ -117,7 +117,7 @@ def test_a_slow_rank_moves_once_and_only_if_it_stays_slow(ward: Ward) -> None:
         ward.verdict = verdict
         ward.wait()
     assert ward.job.nodes == ["a", "c"]
-    ward.verdict = Verdict("rank", "c", 1)
+    ward.verdict = Straggler("rank", "c", 1)
     ward.wait(500, times=10)
     assert ward.events() == ["healed", "slow-again"]
 
@@ -173,9 +173,9 @@ def test_old_jobs_stay_down(tmp_path: Path, past: str) -> None:
 
 def test_the_first_format_is_read_after_a_reboot(tmp_path: Path) -> None:
     shutil.copy(
-        Path(__file__).with_name("healing-1.json"), make_private(tmp_path / "policy/healing") / "j.json"
+        Path(__file__).with_name("healing-1.json"), make_private_dir(tmp_path / "policy/healing") / "j.json"
     )
-    assert Charts(tmp_path, "now").of("j", Now(5100, 30)) == Chart(
+    assert HealingStateStore(tmp_path, "now").load("j", Instant(5100, 30)) == HealingState(
         2, -70, 1, -170, True, [-270], {"b": -270}, {"1": -270}, {"recover:ok": 1}, 7, 4
     )
 
@@ -207,7 +207,7 @@ def test_mistakes_in_the_file(fields: str, complaint: str) -> None:
 @settings(max_examples=50, deadline=None, derandomize=True)
 @given(st.text())
 def test_whatever_a_health_command_prints(text: str) -> None:
-    found = list(of_command(f"{text}\n# n2\nn22\n n1 {text}", {"n1", "n2"}))
+    found = list(issues_from_command(f"{text}\n# n2\nn22\n n1 {text}", {"n1", "n2"}))
     assert {symptom.node for symptom in found} == {"n1"}
     assert all(symptom.evidence and symptom.evidence.isprintable() for symptom in found)
 
@@ -219,12 +219,12 @@ def test_a_move_that_waits_for_a_take(tmp_path: Path, seen: bool) -> None:
     ward.sick, ward.locked, ward.result = {"a"}, seen, "ok" if seen else "busy"
     ward.wait(times=3)
     assert sum("waits for a running take" in line for line in ward.log) == 1
-    assert (ward.commands, ward.events(), ward.case.holds_takes) == ([], [], True)
+    assert (ward.commands, ward.events(), ward.case.defers_takes) == ([], [], True)
     ward.wait(times=9)
     assert ward.events() == ["busy"]
     ward.locked, ward.result = False, "ok"
     ward.wait(0.5 if seen else 60)
-    assert (ward.events(), ward.case.holds_takes) == (["healed"], False)
+    assert (ward.events(), ward.case.defers_takes) == (["healed"], False)
 
 
 @pytest.mark.parametrize("change", [{"sick": set()}, {"sick": set("acdefghij")}, {"ended": True}])
@@ -233,7 +233,7 @@ def test_takes_go_on_when_no_move_waits(ward: Ward, change: dict[str, Any]) -> N
     ward.wait()
     vars(ward).update(change)
     ward.wait()
-    assert not ward.case.holds_takes
+    assert not ward.case.defers_takes
 
 
 @pytest.mark.parametrize(
@@ -249,8 +249,8 @@ def test_takes_go_on_when_no_move_waits(ward: Ward, change: dict[str, Any]) -> N
 def test_a_list_of_sick_nodes_as_people_save_it(
     tmp_path: Path, saved: bytes, sick: bool, warned: bool
 ) -> None:
-    async def hook(*_: Any) -> Ended:
-        return Ended(0, {}, printed=saved.decode(errors="replace"))
+    async def hook(*_: Any) -> CommandResult:
+        return CommandResult(0, {}, printed=saved.decode(errors="replace"))
 
     ward = Ward(tmp_path, "migrate: {on: [command], command: cat, per_hour: 0}")
     ward.hook = hook  # type: ignore[attr-defined]
@@ -291,7 +291,7 @@ def test_healing_that_is_held_up_is_announced(
 ) -> None:
     """Unless the job is an old one."""
     case, calls = ward.case, count()
-    case.whole, case.chart = whole, Chart()
+    case.whole, case.chart = whole, HealingState()
 
     async def step() -> None:
         case.open = (call := next(calls)) < 3
@@ -306,28 +306,31 @@ def test_healing_that_is_held_up_is_announced(
 
 @pytest.mark.parametrize("seen_running", [False, True])
 def test_a_job_that_has_ended_is_not_asked_for_ever(tmp_path: Path, seen_running: bool) -> None:
-    ward, jobs, settings = Ward(tmp_path), ClusterJobs(tmp_path), Settings(tmp_path)
+    ward, jobs, settings = Ward(tmp_path), ClusterJobStore(tmp_path), Settings(tmp_path)
     ward.wait(times=seen_running)
     ward.ended, over = True, ward.case.shared.over
     ward.wait(times=2)
     assert bool(over) != seen_running, "its nodes may yet tell why it ended"
     ward.wait(4000)
     jobs.save(ward.job)
-    assert movable_jobs(settings, over) == []
+    assert healable_jobs(settings, over) == []
     jobs.save(replace(ward.job, incarnation=1))
     jobs.save(replace(ward.job, id="k", started="2026"))
-    assert [job.id for job in movable_jobs(settings, over)] == ["k", "j"], "newest first"
+    assert [job.id for job in healable_jobs(settings, over)] == ["k", "j"], "newest first"
 
 
 @pytest.mark.parametrize("verdict", ["", "ended"])
 def test_a_tree_that_may_have_moved_has_not_ended(tmp_path: Path, verdict: str) -> None:
     """The command of the move has died, and the record still names the source."""
-    jobs, job = ClusterJobs(tmp_path), ClusterJob("j", 0, ["a"], [], "")
+    jobs, job = ClusterJobStore(tmp_path), ClusterJob("j", 0, ["a"], [], "")
     jobs.save(job)
-    jobs.begin_move(OpenMove("op", "j", "b", ["a", "b"], asdict(replace(job, nodes=["b"])), verdict))
-    examiner, killed = Examiner(Settings(tmp_path), {}), wire.JobFacts(state=wire.JobFacts.ENDED, signal=9)
+    jobs.save_migration(OpenMigration("op", "j", "b", ["a", "b"], asdict(replace(job, nodes=["b"])), verdict))
+    examiner, killed = (
+        HealthChecker(Settings(tmp_path), {}),
+        wire.JobFacts(state=wire.JobFacts.ENDED, signal=9),
+    )
     examiner._clients = {"a": Mock(job=lambda *_: killed)}
-    assert examiner._feel(job, timedelta()).ended == bool(verdict)
+    assert examiner._poll_trees(job, timedelta()).ended == bool(verdict)
 
 
 @pytest.mark.parametrize("loss", ["recover", "ignore"])
@@ -342,9 +345,11 @@ def test_a_restart_that_was_cut_off(tmp_path: Path, loss: str, then: str) -> Non
         ward.job = replace(ward.job, incarnation=incarnation)
         if then == "whole":
             ward.wait()
-        with patch.object(ward, "pulse", lambda _: Pulse(lost=["b"])):
+        with patch.object(ward, "liveness", lambda _: Liveness(lost=["b"])):
             ward.dead = {"b"} if then == "dead" else set()
-            with patch.object(ward, "command", AsyncMock(return_value=Ended(0, RECOVERED))) as command:
+            with patch.object(
+                ward, "run_command", AsyncMock(return_value=CommandResult(0, RECOVERED))
+            ) as command:
                 ward.wait()
         assert command.called == (then == "down" or loss == "recover")
         ward.dead = set()

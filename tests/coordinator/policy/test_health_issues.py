@@ -12,12 +12,17 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.node.health_nvml import LIBRARY
-from cw_snapshot.coordinator.node.monitoring.health import History, Sensors
+from cw_snapshot.coordinator.node.monitoring.health import NodeSensors, SensorHistory
 from cw_snapshot.coordinator.node.monitoring.nic_counters import rdma_ports
-from cw_snapshot.coordinator.policy.config.model import Migrate
-from cw_snapshot.coordinator.policy.healing.health_issues import Gpu, Readings, of_readings, unchecked
+from cw_snapshot.coordinator.policy.config.model import MigrateConfig
+from cw_snapshot.coordinator.policy.healing.health_issues import (
+    GpuReading,
+    SensorReadings,
+    issues_from_readings,
+    unchecked_warnings,
+)
 
-RULES = Migrate(on=["gpu", "nic"])
+RULES = MigrateConfig(on=["gpu", "nic"])
 PATIENT = timedelta(seconds=60)
 
 
@@ -35,20 +40,20 @@ def build_nvml(folder: Path) -> Path:
 
 
 @pytest.fixture
-def sensors(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sensors]:
+def sensors(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeSensors]:
     monkeypatch.setenv(LIBRARY, str(library))
     monkeypatch.setenv("FAKE_NVML", str(tmp_path))
-    made = Sensors(PATIENT)
+    made = NodeSensors(PATIENT)
     yield made
     made.driver.close()
 
 
-def read(sensors: Sensors, stay: float = 600) -> Readings:
-    return Readings.model_validate(sensors.read(["gpu"], 600, stay))
+def read(sensors: NodeSensors, stay: float = 600) -> SensorReadings:
+    return SensorReadings.model_validate(sensors.read(["gpu"], 600, stay))
 
 
-def judge(readings: Readings, failed: bool = False) -> str:
-    found = of_readings("n", readings, RULES, failed=failed)
+def judge(readings: SensorReadings, failed: bool = False) -> str:
+    found = issues_from_readings("n", readings, RULES, failed=failed)
     return "; ".join("fatal " * s.fatal + s.evidence for s in found)
 
 
@@ -66,14 +71,14 @@ def judge(readings: Readings, failed: bool = False) -> str:
         ("status", 15, "fatal GPU 1: the driver has lost it"),
     ],
 )
-def test_gpu_signs(sensors: Sensors, tmp_path: Path, name: str, value: int, expected: str) -> None:
+def test_gpu_signs(sensors: NodeSensors, tmp_path: Path, name: str, value: int, expected: str) -> None:
     assert judge(read(sensors)) == ""
     (tmp_path / name).write_text(str(value))
     assert judge(read(sensors)) == judge(read(sensors)) == expected
 
 
 @pytest.mark.parametrize(("status", "lost"), [(4, False), (8, True), (11, True), (15, True), (999, True)])
-def test_a_gpu_without_a_handle(sensors: Sensors, tmp_path: Path, status: int, lost: bool) -> None:
+def test_a_gpu_without_a_handle(sensors: NodeSensors, tmp_path: Path, status: int, lost: bool) -> None:
     (tmp_path / "handle").write_text(str(status))
     assert judge(read(sensors)) == "fatal GPU 1: the driver has lost it" * lost
 
@@ -93,9 +98,12 @@ def test_what_is_fatal_while_the_job_runs_and_once_it_has_failed(
     xids: list[int], actions: list[int], running: set[bool], failed: set[bool]
 ) -> None:
     for xid, action in product(xids, actions):
-        readings = Readings(gpus=[Gpu(index=0, xids=[xid], action=action)])
-        assert {s.fatal for s in of_readings("n", readings, RULES)} == running, (xid, action)
-        assert {s.fatal for s in of_readings("n", readings, RULES, failed=True)} == failed, (xid, action)
+        readings = SensorReadings(gpus=[GpuReading(index=0, xids=[xid], action=action)])
+        assert {s.fatal for s in issues_from_readings("n", readings, RULES)} == running, (xid, action)
+        assert {s.fatal for s in issues_from_readings("n", readings, RULES, failed=True)} == failed, (
+            xid,
+            action,
+        )
 
 
 @pytest.mark.parametrize(
@@ -109,17 +117,17 @@ def test_what_is_fatal_while_the_job_runs_and_once_it_has_failed(
     ],
 )
 def test_a_heat_check_without_numbers_says_so(
-    sensors: Sensors, tmp_path: Path, era: int, limit: int | None, warning: str
+    sensors: NodeSensors, tmp_path: Path, era: int, limit: int | None, warning: str
 ) -> None:
     (tmp_path / "era").write_text(str(era))
     readings = read(sensors)
-    lines = list(unchecked(readings, Migrate(on=["gpu"], gpu_temperature=limit)))
+    lines = list(unchecked_warnings(readings, MigrateConfig(on=["gpu"], gpu_temperature=limit)))
     assert ["GPU 1 " in line and warning in line for line in lines] == [True] * bool(warning)
     assert not readings.problems, "that would rule the node out as a spare"
 
 
 @pytest.mark.parametrize("era", [0, 1], ids=["threshold", "margin"])
-def test_heat_must_last(sensors: Sensors, tmp_path: Path, era: int) -> None:
+def test_heat_must_last(sensors: NodeSensors, tmp_path: Path, era: int) -> None:
     (tmp_path / "era").write_text(str(era))
     found = []
     for degrees in (99, 99, 60, 91, 90, 92):
@@ -128,7 +136,7 @@ def test_heat_must_last(sensors: Sensors, tmp_path: Path, era: int) -> None:
     assert found == [*[""] * 5, "GPU 1: 90 °C, the limit is 89 °C"]
 
 
-def test_a_driver_that_hangs_or_crashes_spares_the_agent(sensors: Sensors, tmp_path: Path) -> None:
+def test_a_driver_that_hangs_or_crashes_spares_the_agent(sensors: NodeSensors, tmp_path: Path) -> None:
     (tmp_path / "hang").write_text("1")
     sensors.limit = timedelta(milliseconds=50)
     assert not read(sensors).complete
@@ -142,13 +150,13 @@ def test_a_driver_that_hangs_or_crashes_spares_the_agent(sensors: Sensors, tmp_p
     assert len(read(sensors).gpus) == 2
 
 
-def test_without_nvml(sensors: Sensors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_nvml(sensors: NodeSensors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(LIBRARY, str(tmp_path / "none.so"))
     assert "NVML can't be loaded" in read(sensors).problems[0]
 
 
 def test_infiniband(tmp_path: Path) -> None:
-    port, history = tmp_path / "mlx5_0/ports/1", History()
+    port, history = tmp_path / "mlx5_0/ports/1", SensorHistory()
     (port / "counters").mkdir(parents=True)
     (port / "counters/port_rcv_errors").write_text("N/A (no PMA)\n")
 
@@ -160,7 +168,7 @@ def test_infiniband(tmp_path: Path) -> None:
         ):
             (port / name).write_text(f"{value}\n")
         nics = [history.nic(nic, now, 600) for nic in rdma_ports(tmp_path)]
-        return judge(Readings.model_validate({"nics": nics}))
+        return judge(SensorReadings.model_validate({"nics": nics}))
 
     assert at(0, "1: DOWN", 50, 9000) == at(100, "1: DOWN", 50, 9000) == "", "unused, with an old past"
     assert at(110, "4: ACTIVE", 52, 9000) == at(120, "4: ACTIVE", 0, 0) == ""
@@ -171,14 +179,14 @@ def test_infiniband(tmp_path: Path) -> None:
 
 
 def test_a_nic_that_loses_its_address_with_its_carrier(monkeypatch: pytest.MonkeyPatch) -> None:
-    sensors = Sensors()
+    sensors = NodeSensors()
 
     def down(flags: list[str], addresses: list[dict[str, str]]) -> list[bool]:
         stats = {"rx": {"errors": 0}, "tx": {"errors": 0}}
         links = [{"ifname": "eth1", "flags": flags, "addr_info": addresses, "stats64": stats}]
         done = subprocess.CompletedProcess([], 0, json.dumps(links).encode())
         monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
-        nics = Readings.model_validate(sensors.read(["nic"], 600, 0)).nics
+        nics = SensorReadings.model_validate(sensors.read(["nic"], 600, 0)).nics
         return [nic.down_for is not None for nic in nics if nic.name == "eth1"]
 
     assert down(["UP"], []) == [], "never used"

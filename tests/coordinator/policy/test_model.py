@@ -16,13 +16,13 @@ from cw_snapshot.coordinator.policy.config.parser import (
     read_policy,
 )
 from cw_snapshot.coordinator.policy.config.rules import (
-    Job,
-    Measured,
-    assign,
-    interval,
+    RunningJob,
+    TakeTimes,
+    assign_rules,
+    job_timing,
+    optimal_interval,
     retention_policy,
     rules_of,
-    timing,
 )
 
 HERE = Path("policy.yaml")
@@ -58,9 +58,9 @@ def mistakes(text: str) -> list[str]:
 def test_jobs_of_slurm() -> None:
     text = "version: 1\npolicies: [{name: a, schedule: {every: 1h}, selector: {scheduler: %s}}]"
     labels = {"slurm.job": "12", "slurm.partition": "gpu"}
-    jobs = [Job("batch", 0, 0.0, labels), Job("other", 0, 0.0)]
-    assert set(assign(parse_policy(text % "slurm", HERE), jobs)) == {"batch"}
-    assert set(assign(parse_policy(text % "local", HERE), jobs)) == {"batch", "other"}
+    jobs = [RunningJob("batch", 0, 0.0, labels), RunningJob("other", 0, 0.0)]
+    assert set(assign_rules(parse_policy(text % "slurm", HERE), jobs)) == {"batch"}
+    assert set(assign_rules(parse_policy(text % "local", HERE), jobs)) == {"batch", "other"}
 
 
 def changed(before: str, after: str) -> str:
@@ -71,11 +71,11 @@ def changed(before: str, after: str) -> str:
 def test_the_first_policy_that_selects_a_job_has_it() -> None:
     document = parse_policy(GOOD, HERE)
     jobs = [
-        Job("llama-70b", 0, 0.0, {"team": "ml-infra"}),
-        Job("llama-7b", 0, 0.0, {"team": "web"}),
-        Job("other", 0, 0.0),
+        RunningJob("llama-70b", 0, 0.0, {"team": "ml-infra"}),
+        RunningJob("llama-7b", 0, 0.0, {"team": "web"}),
+        RunningJob("other", 0, 0.0),
     ]
-    found = assign(document, jobs)
+    found = assign_rules(document, jobs)
     assert {job: rules.policy for job, rules in found.items()} == {
         "llama-70b": "llama",
         "llama-7b": "rest",
@@ -97,13 +97,13 @@ def test_the_first_policy_that_selects_a_job_has_it() -> None:
 
 def test_the_interval_follows_from_what_was_measured() -> None:
     rules = rules_of(parse_policy(GOOD, HERE))["llama"]
-    job = Job("llama", 0, 0.0, nodes=1024)
-    assert timing(rules, job, Measured()).every == 600
-    chosen = interval(rules, job, Measured(15.0, 60.0))
+    job = RunningJob("llama", 0, 0.0, nodes=1024)
+    assert job_timing(rules, job, TakeTimes()).every == 600
+    chosen = optimal_interval(rules, job, TakeTimes(15.0, 60.0))
     assert chosen is not None
     assert 37 * 60 < chosen.seconds < 39 * 60  # as worked out by hand: 38 min
-    assert timing(rules, job, Measured(15.0, 60.0)).every == chosen.seconds
-    assert timing(rules_of(parse_policy(GOOD, HERE))["rest"], job, Measured()).every == 3600
+    assert job_timing(rules, job, TakeTimes(15.0, 60.0)).every == chosen.seconds
+    assert job_timing(rules_of(parse_policy(GOOD, HERE))["rest"], job, TakeTimes()).every == 3600
 
 
 @pytest.mark.parametrize(

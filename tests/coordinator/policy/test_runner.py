@@ -15,26 +15,32 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
+from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.policy.config.rules import Job, Rules
-from cw_snapshot.coordinator.policy.healing.health_issues import Symptom
+from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
+from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
-from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
-from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Memory, Story, Task
-from cw_snapshot.coordinator.policy.metrics import Metrics
-from cw_snapshot.coordinator.policy.runner import PRUNE, PolicyRunsError, Runner, Surroundings, only_runner
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Outcome, Why
-from cw_snapshot.coordinator.policy.tasks import Work
+from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
+from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.policy.runner import (
+    PRUNE_INTERVAL,
+    PolicyRunner,
+    PolicyRunsError,
+    RunnerDeps,
+    runner_lock,
+)
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.storage.maintenance.prune import GRACE
 from tests.coordinator.policy.ward import Ward
 
@@ -49,11 +55,11 @@ policies:
 
 
 @dataclass
-class World(Work):
+class World(TaskExecutor):
     """Jobs that are said to run, and work that ends when the test says so, or at once."""
 
     folder: Path
-    jobs: list[Job] = field(default_factory=list)
+    jobs: list[RunningJob] = field(default_factory=list)
     holds: set[str] = field(default_factory=set)
     """Jobs whose takes go on."""
     breaks: set[str] = field(default_factory=set)
@@ -70,9 +76,11 @@ class World(Work):
 
     def job(self, name: str, incarnation: int = 0) -> None:
         self.jobs = [job for job in self.jobs if job.id != name]
-        self.jobs.append(Job(name, incarnation, 0.0))
+        self.jobs.append(RunningJob(name, incarnation, 0.0))
 
-    async def do(self, task: Task, job: str, rules: Rules, why: Why, story: Story) -> Outcome:
+    async def execute(
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+    ) -> RunOutcome:
         self.begun.append((job, why.value))
         if job in self.breaks:
             raise RuntimeError("a defect")
@@ -82,31 +90,31 @@ class World(Work):
         except asyncio.CancelledError:
             self.given_up.append(job)
             raise
-        story.took("S", 1.0, 0.1, 2.0)
-        return Outcome.GOOD
+        story.record_take("S", 1.0, 0.1, 2.0)
+        return RunOutcome.GOOD
 
-    def find(self, now: Now, tell: Callable[[str], None]) -> list[Job]:
+    def find(self, now: Instant, tell: Callable[[str], None]) -> list[RunningJob]:
         self.looks += 1
         for line in self.wrong:
             tell(line)
         return [*self.jobs]
 
-    def work(self, document: PolicyDocument) -> Work:
+    def work(self, document: PolicyDocument) -> TaskExecutor:
         if document.parallel == 7:
             raise UsageError(what="there is no store")
         return self
 
-    def runner(self) -> Runner:
-        memory = Memory(self.folder, "this boot")
-        around = Surroundings(self.find, self.work, memory, self.told.append, look=timedelta(milliseconds=20))
-        return Runner(self.file, around)
+    def runner(self) -> PolicyRunner:
+        memory = StateStore(self.folder, "this boot")
+        around = RunnerDeps(self.find, self.work, memory, self.told.append, look=timedelta(milliseconds=20))
+        return PolicyRunner(self.file, around)
 
     async def until(self, condition: Callable[[], Any]) -> None:
         async with asyncio.timeout(30):
             while not condition():
                 await asyncio.sleep(0.005)
 
-    def run(self, test: Callable[[Runner], Coroutine[Any, Any, None]]) -> None:
+    def run(self, test: Callable[[PolicyRunner], Coroutine[Any, Any, None]]) -> None:
         """Run a runner, and a test beside it."""
 
         async def both() -> None:
@@ -115,7 +123,7 @@ class World(Work):
             try:
                 await test(runner)
             finally:
-                runner.end()
+                runner.shut_down()
                 await running
 
         asyncio.run(both())
@@ -131,7 +139,7 @@ def test_jobs_are_picked_up_and_do_not_hold_up_each_other(world: World) -> None:
     world.job("broken")
     world.holds, world.breaks = {"slow"}, {"broken"}
 
-    async def test(_: Runner) -> None:
+    async def test(_: PolicyRunner) -> None:
         await world.until(lambda: len(world.begun) == 2)
         world.job("new")
         await world.until(lambda: ("new", "schedule") in world.begun)
@@ -146,10 +154,10 @@ def test_jobs_are_picked_up_and_do_not_hold_up_each_other(world: World) -> None:
 def test_takes_that_wait_for_each_other_are_told(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner_module, "_LATE", 0.2)
     world.file.write_text(POLICY + "parallel: 1\n")
-    world.jobs = [Job(name, 0, 0.0) for name in ("a", "b", "c")]
+    world.jobs = [RunningJob(name, 0, 0.0) for name in ("a", "b", "c")]
     world.holds = {"a", "b", "c"}
 
-    async def test(_: Runner) -> None:
+    async def test(_: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
         await asyncio.sleep(0.3)  # by then the others are late, however long it really was
         world.holds = set()
@@ -164,16 +172,18 @@ def test_what_it_remembers_survives_it(world: World) -> None:
     world.job("cut")
     world.holds = {"cut"}
 
-    async def first(_: Runner) -> None:
+    async def first(_: PolicyRunner) -> None:
         await world.until(
             lambda: len(world.begun) == 2 and (world.folder / "policy" / "jobs" / "a.json").exists()
         )
-        await world.until(lambda: Memory(world.folder, "this boot").of("a", Now.read()).story.good == 1)
+        await world.until(
+            lambda: StateStore(world.folder, "this boot").load("a", Instant.now()).story.good == 1
+        )
 
     world.run(first)
     world.begun, world.holds = [], set()
 
-    async def second(_: Runner) -> None:
+    async def second(_: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
 
     world.run(second)
@@ -183,20 +193,20 @@ def test_what_it_remembers_survives_it(world: World) -> None:
 def test_the_repository_is_pruned_where_snapshots_are_deleted(world: World) -> None:
     world.job("a")
 
-    async def test(_: Runner) -> None:
+    async def test(_: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
         world.file.write_text(POLICY + "    retention: {keep_last: 1}\n")
         await world.until(lambda: ("_repository", "schedule") in world.begun)
 
     world.run(test)
     assert world.begun == [("a", "schedule"), ("_repository", "schedule")]
-    assert GRACE < PRUNE, "else each comes a little too early to free anything"
+    assert GRACE < PRUNE_INTERVAL, "else each comes a little too early to free anything"
 
 
 def test_a_notice_takes_all_at_once(world: World) -> None:
     world.job("a")
 
-    async def test(runner: Runner) -> None:
+    async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun == [("a", "schedule")])
         os.kill(os.getpid(), 10)  # SIGUSR1
         await world.until(lambda: ("a", "notice") in world.begun)
@@ -208,7 +218,7 @@ def test_a_notice_before_the_first_look(world: World) -> None:
     world.job("a")
     world.file.write_text(POLICY.replace("    schedule: {every: 1d, start_after: 0}\n", ""))
 
-    async def test(runner: Runner) -> None:
+    async def test(runner: PolicyRunner) -> None:
         runner.notice()
         await world.until(lambda: world.begun == [("a", "notice")])
 
@@ -228,7 +238,7 @@ def test_a_take_before_the_node_goes_is_not_given_up(world: World) -> None:
             runner.notice()
             await world.until(lambda: world.begun)
             for _ in range(ends):
-                runner.end()
+                runner.shut_down()
                 await asyncio.sleep(0.05)
             world.holds = set()
             await running
@@ -241,7 +251,7 @@ def test_the_file_is_read_again(world: World) -> None:
     world.job("a")
     world.file.write_text(POLICY.replace("start_after: 0", "start_after: 365d"))
 
-    async def test(_: Runner) -> None:
+    async def test(_: PolicyRunner) -> None:
         await world.until(lambda: any("protected by policy all" in line for line in world.told))
         world.file.write_text("version: 7\n")
         await world.until(lambda: any("policies still apply" in line for line in world.told))
@@ -259,7 +269,7 @@ def test_the_file_is_read_again(world: World) -> None:
 def test_what_is_wrong_is_told_once(world: World) -> None:
     world.wrong = ["job x: damaged"]
 
-    async def test(_: Runner) -> None:
+    async def test(_: PolicyRunner) -> None:
         await world.until(lambda: world.looks > 3)
         world.wrong = []
         looks = world.looks
@@ -274,7 +284,7 @@ def test_what_is_wrong_is_told_once(world: World) -> None:
 def test_a_damaged_record_hides_no_other_job(tmp_path: Path) -> None:
     """Nor one that another version has written."""
     store, stat = JobStore(tmp_path), procfs.read_stat(os.getpid())
-    launched = Launched(stat.pid, stat.starttime, 1)
+    launched = LaunchedTree(stat.pid, stat.starttime, 1)
     record = new_record(
         "good", 0, launched, root=1, command=["x"], folder="/", log="/log", status=tmp_path / "status"
     )
@@ -285,9 +295,11 @@ def test_a_damaged_record_hides_no_other_job(tmp_path: Path) -> None:
         ("part", '{"id": "part"}'),
         ("torn", "{"),
     ):
-        (make_private(store.folder(name)) / "job.json").write_text(text)
+        (make_private_dir(store.folder(name)) / "job.json").write_text(text)
     told = list[str]()
-    assert [job.id for job in running_jobs(Settings(tmp_path), Now.read(), told.append, Ends())] == [
+    assert [
+        job.id for job in running_jobs(Settings(tmp_path), Instant.now(), told.append, AllocationEndTimes())
+    ] == [
         "good",
         "newer",
     ]
@@ -295,31 +307,31 @@ def test_a_damaged_record_hides_no_other_job(tmp_path: Path) -> None:
 
 
 def test_there_is_one_runner(tmp_path: Path) -> None:
-    with only_runner(tmp_path), pytest.raises(PolicyRunsError), only_runner(tmp_path):
+    with runner_lock(tmp_path), pytest.raises(PolicyRunsError), runner_lock(tmp_path):
         pass
-    with only_runner(tmp_path):
+    with runner_lock(tmp_path):
         pass
 
 
 def test_a_damaged_memory_counts_as_none(world: World) -> None:
-    memory = Memory(world.folder, "boot")
-    memory.save("good", JobMemory(story=Story(good=3)), Now.read())
+    memory = StateStore(world.folder, "boot")
+    memory.save("good", PolicyJobState(story=JobStats(good=3)), Instant.now())
     for name, text in (("torn", "{"), ("other", '{"schema": "x"}'), ("list", "[]")):
         (world.folder / "policy" / "jobs" / f"{name}.json").write_text(text)
-    found = [memory.of(job, Now.read()).story.good for job in ("good", "torn", "other", "list", "none")]
+    found = [memory.load(job, Instant.now()).story.good for job in ("good", "torn", "other", "list", "none")]
     assert found == [3, 0, 0, 0, 0]
 
 
 def test_jobs_that_are_gone_are_forgotten(world: World) -> None:
     """At once where they need memory, after half a year on the disk."""
     world.job("a")
-    memory = Memory(world.folder, "this boot")
+    memory = StateStore(world.folder, "this boot")
     for name, age in (("old", 200), ("young", 100)):
-        memory.save(name, JobMemory(), Now.read())
+        memory.save(name, PolicyJobState(), Instant.now())
         then = time.time() - timedelta(days=age).total_seconds()
         os.utime(world.folder / "policy" / "jobs" / f"{name}.json", (then, then))
 
-    async def test(runner: Runner) -> None:
+    async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.told and "protected" in world.told[0])
         assert set(runner._memories) == {"a"}
         world.jobs = []
@@ -333,10 +345,10 @@ def test_jobs_that_are_gone_are_forgotten(world: World) -> None:
 
 
 def test_metrics(tmp_path: Path) -> None:
-    story = Story(policy="all", begun_at=50.0, failed={"store-full": 2})
-    story.took("S", 100.0, 0.25, 7.0)
-    metrics = Metrics(tmp_path / "x.prom")
-    metrics.update({"a": JobMemory(story=story), "ended": JobMemory()}, {"a"})
+    story = JobStats(policy="all", begun_at=50.0, failed={"store-full": 2})
+    story.record_take("S", 100.0, 0.25, 7.0)
+    metrics = PolicyMetrics(tmp_path / "x.prom")
+    metrics.update({"a": PolicyJobState(story=story), "ended": PolicyJobState()}, {"a"})
     lines = (tmp_path / "x.prom").read_text().splitlines()
     assert 'cw_snapshot_safe_timestamp_seconds{job_id="a",policy="all"} 100.0' in lines
     assert 'cw_snapshot_failures_total{code="store-full",job_id="a",policy="all"} 2.0' in lines
@@ -346,10 +358,10 @@ def test_metrics(tmp_path: Path) -> None:
 def test_a_snapshot_that_is_only_in_the_caches(tmp_path: Path) -> None:
     for name, minute in (("x-take-1", 2), ("x-take-2", 3)):
         record = {"job": "a", "outcome": "lost", "begun": f"1970-01-01T00:0{minute}:00+00:00"}
-        (make_private(tmp_path / "operations" / name) / "operation.json").write_text(json.dumps(record))
+        (make_private_dir(tmp_path / "operations" / name) / "operation.json").write_text(json.dumps(record))
     (tmp_path / "operations/x-take-1/recoverable.json").write_text('{"snapshot": "S"}')
-    metrics = Metrics(recoverable=CachedTakes(tmp_path).newest)
-    metrics.update({"a": JobMemory(story=Story(begun_at=50.0))}, {"a"})
+    metrics = PolicyMetrics(recoverable=RecoverableTakes(tmp_path).newest)
+    metrics.update({"a": PolicyJobState(story=JobStats(begun_at=50.0))}, {"a"})
     values = {sample.name: sample.value for family in metrics.collect() for sample in family.samples}
     assert [values[f"cw_snapshot_{level}_timestamp_seconds"] for level in ("safe", "recoverable")] == [
         50,
@@ -359,16 +371,18 @@ def test_a_snapshot_that_is_only_in_the_caches(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("outcome", ["running", "lost", "ok"])
 def test_a_recovery_from_the_caches_makes_nothing_durable(world: World, outcome: str) -> None:
-    take = make_private(world.folder / "operations/x-take-1")
+    take = make_private_dir(world.folder / "operations/x-take-1")
     record = {"job": "a", "outcome": outcome, "begun": "1970-01-01T00:02:00+00:00"}
     (take / "operation.json").write_text(json.dumps(record))
     (take / "recoverable.json").write_text('{"snapshot": "S"}')
-    world.jobs, world.holds = [Job("a", 0, 0.0)], {"a"}
+    world.jobs, world.holds = [RunningJob("a", 0, 0.0)], {"a"}
 
-    async def test(runner: Runner) -> None:
+    async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
         before, looks = (story := runner._memories["a"].story).safe_at, world.looks
-        world.jobs = [Job("a", 1, 500.0, from_caches="S" in CachedTakes(world.folder).not_durable())]
+        world.jobs = [
+            RunningJob("a", 1, 500.0, from_caches="S" in RecoverableTakes(world.folder).not_durable())
+        ]
         await world.until(lambda: world.looks > looks + 2)
         assert story.safe_at - before == pytest.approx(500 if outcome == "ok" else 0, abs=2)
 
@@ -376,11 +390,11 @@ def test_a_recovery_from_the_caches_makes_nothing_durable(world: World, outcome:
 
 
 def test_another_owners_snapshot_is_no_protection(world: World) -> None:
-    world.jobs = [Job("a", 0, 0.0, owner="uid:1")]
+    world.jobs = [RunningJob("a", 0, 0.0, owner="uid:1")]
 
-    async def test(runner: Runner) -> None:
+    async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun and runner._memories["a"].story.newest)
-        world.jobs, world.holds = [Job("a", 1, 0.0, owner="uid:2")], {"a"}
+        world.jobs, world.holds = [RunningJob("a", 1, 0.0, owner="uid:2")], {"a"}
         await world.until(lambda: len(world.begun) == 2)
         story = runner._memories["a"].story
         assert (story.owner, story.newest, story.good) == ("uid:2", "", 0)
@@ -389,11 +403,11 @@ def test_another_owners_snapshot_is_no_protection(world: World) -> None:
 
 
 def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> None:
-    story = Story(failed={"x": 1}, phases={"pause": 1.0})
+    story = JobStats(failed={"x": 1}, phases={"pause": 1.0})
     case = Ward(tmp_path).case
-    case.whole, case.symptoms, case.straggler = True, [Symptom("a", "nic", "flaps")], Verdict("none")
-    metrics = Metrics(cases=[case])
-    metrics.update({"a": JobMemory(story=story)}, {"a"})
+    case.whole, case.symptoms, case.straggler = True, [HealthIssue("a", "nic", "flaps")], Straggler("none")
+    metrics = PolicyMetrics(cases=[case])
+    metrics.update({"a": PolicyJobState(story=story)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"
     for name in ("prometheus-alerts.yaml", "grafana-dashboard.json"):
@@ -403,8 +417,8 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
 
 
 def test_the_first_failure_that_alerts_look_for_is_an_increase() -> None:
-    metrics = Metrics()
-    metrics.update({"a": JobMemory()}, {"a"})
+    metrics = PolicyMetrics()
+    metrics.update({"a": PolicyJobState()}, {"a"})
     samples = [sample for family in metrics.collect() for sample in family.samples]
     zeros = {s.labels["code"] for s in samples if s.name == "cw_snapshot_failures_total" and s.value == 0}
     alerts = (Path(__file__).parents[3] / "deploy" / "prometheus-alerts.yaml").read_text()

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import SCHEMA
-from cw_snapshot.coordinator.policy.healing.health_checker import Examiner
-from cw_snapshot.coordinator.schedulers.node_state_files import Marks
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.coordinator.settings import Settings
 from tests.coordinator.policy.ward import Ward
 
@@ -75,8 +75,8 @@ def examined(folder: Path, fields: str, **keys: Any) -> Ward:
     files = dict.fromkeys(("authority", "certificate", "key"), "none")
     cluster = {"schema": SCHEMA, "nodes": dict.fromkeys("abcd", "127.0.0.1:1"), **files, **keys}
     (folder / "cluster.json").write_text(json.dumps(cluster))
-    ward, real = Ward(folder, fields), Examiner(Settings(folder, cluster=folder / "cluster.json"), {})
-    ward.choose, ward.check_spares = real.choose, real.check_spares  # type: ignore[assignment]
+    ward, real = Ward(folder, fields), HealthChecker(Settings(folder, cluster=folder / "cluster.json"), {})
+    ward.choose, ward.check_spares = real.choose_spares, real.check_spares  # type: ignore[assignment]
     ward.wait(times=2)
     return ward
 
@@ -84,7 +84,7 @@ def examined(folder: Path, fields: str, **keys: Any) -> Ward:
 @pytest.mark.parametrize("spares", ["[c]", "[c, d]"])
 def test_a_drained_spare_is_named(tmp_path: Path, spares: str) -> None:
     ward = examined(tmp_path, f"{RECOVERS}, spares: {spares}")
-    Marks(tmp_path / "node-states").drain("c", "new firmware")
+    NodeStateFiles(tmp_path / "node-states").drain("c", "new firmware")
     ward.dead = {"b"}
     ward.wait()
     assert "c is drained (new firmware)" in "\n".join(ward.log)

@@ -12,12 +12,12 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.policy import subprocesses
-from cw_snapshot.coordinator.policy.subprocesses import Ended
+from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 
 LONG = timedelta(minutes=1)
 
 
-def run(code: str, limit: timedelta = LONG, given: dict[str, str] | None = None) -> Ended:
+def run(code: str, limit: timedelta = LONG, given: dict[str, str] | None = None) -> CommandResult:
     return asyncio.run(subprocesses.run([sys.executable, "-I", "-c", code], dict(os.environ), limit, given))
 
 
@@ -28,7 +28,7 @@ def test_what_a_command_says() -> None:
     assert (failed.code, failed.error, failed.message) == (3, "busy", "m; e")
     silent = run("import sys; print('no document'); sys.exit('why')")
     assert (silent.error, silent.message) == ("exit-1", "why")
-    assert Ended(-9, {}, "preflight ...").message == "killed by signal 9; preflight ..."
+    assert CommandResult(-9, {}, "preflight ...").message == "killed by signal 9; preflight ..."
     nothing = asyncio.run(subprocesses.run(["/nowhere"], {}, LONG))
     assert "No such file" in nothing.message
 

@@ -9,17 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from cw_snapshot.coordinator.diagnostics.stragglers import Verdict
+from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
-from cw_snapshot.coordinator.policy.config.rules import Rules, rules_of
-from cw_snapshot.coordinator.policy.healing.health_checker import Findings, Pulse
-from cw_snapshot.coordinator.policy.healing.health_issues import Symptom
-from cw_snapshot.coordinator.policy.healing.migration import Moving
-from cw_snapshot.coordinator.policy.healing.recovery import Recovering
-from cw_snapshot.coordinator.policy.healing.state_store import Charts
-from cw_snapshot.coordinator.policy.healing.supervisor import Case, Shared
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.subprocesses import Ended
+from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport, Liveness
+from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
+from cw_snapshot.coordinator.policy.healing.migration import AutoMigration
+from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
+from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext, JobSupervisor
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 RECOVERED = {
@@ -28,7 +28,7 @@ RECOVERED = {
 }  # fmt: skip
 
 
-def rules_with(fields: str) -> Rules:
+def rules_with(fields: str) -> JobRules:
     policy = f"name: p, selector: {{job_id: j}}, schedule: {{every: 1h}}, {fields}"
     return rules_of(parse_policy(f"version: 1\npolicies: [{{{policy}}}]", Path("p.yaml")))["p"]
 
@@ -51,28 +51,31 @@ class Ward:
         self.dead: set[str] = set()
         self.ended = self.failed = self.fatal = self.locked = False
         self.unread: set[str] = set()
-        self.verdict = Verdict("none")
+        self.verdict = Straggler("none")
         self.result = "ok"
         """Or an error code, or `killed`."""
         self.commands: list[tuple[float, Sequence[str]]] = []
         self.log: list[str] = []
         self.restart()
 
-    def now(self) -> Now:
-        return Now(1e9 + self.time + self.clock_error, self.time - self.booted)
+    def now(self) -> Instant:
+        return Instant(1e9 + self.time + self.clock_error, self.time - self.booted)
 
     def restart(self) -> None:
-        shared, us = Shared(Charts(self.folder, str(self.booted)), self.log.append, self.now), cast(Any, self)
-        self.case = shared.cases["j"] = Case(
-            "j", self.rules, us, us, shared, shared.charts.of("j", self.now())
+        shared, us = (
+            HealingContext(HealingStateStore(self.folder, str(self.booted)), self.log.append, self.now),
+            cast(Any, self),
         )
-        self._parts = Recovering(self.case), Moving(self.case)
+        self.case = shared.cases["j"] = JobSupervisor(
+            "j", self.rules, us, us, shared, shared.charts.load("j", self.now())
+        )
+        self._parts = AutoRecovery(self.case), AutoMigration(self.case)
 
     def wait(self, seconds: float = 100, times: int = 1) -> None:
         async def look() -> None:
             with suppress(RunnerKilledError):
                 for part in self._parts:
-                    await part.look()
+                    await part.poll()
                 return
             self.restart()
 
@@ -84,7 +87,7 @@ class Ward:
         found = [self.case.events.get_nowait() for _ in range(self.case.events.qsize())]
         return [more.get("code", event) for event, _, more in found]
 
-    async def command(self, words: Sequence[str], _: Rules) -> Ended:
+    async def run_command(self, words: Sequence[str], _: JobRules) -> CommandResult:
         spares = words[words.index("--to") + 1].split(",")
         assert not set(spares) & (self.sick | self.dead)
         if self.result != "busy":
@@ -92,7 +95,7 @@ class Ward:
         if self.result == "killed":
             raise RunnerKilledError
         if self.result != "ok":
-            return Ended(3, {"code": self.result})
+            return CommandResult(3, {"code": self.result})
         recovers = words[0] == "recover"
         old = self.silent(self.job) if recovers else words[3].split(",")
         if "--broken" in words:
@@ -101,35 +104,37 @@ class Ward:
         new = dict(zip(old, spares, strict=True))
         nodes = [new.get(node, node) for node in self.job.nodes]
         self.job = replace(self.job, nodes=nodes, incarnation=self.job.incarnation + recovers)
-        return Ended(0, RECOVERED if recovers else {})
+        return CommandResult(0, RECOVERED if recovers else {})
 
-    def record(self, _: str) -> ClusterJob:
+    def find_job(self, _: str) -> ClusterJob:
         return self.job
 
     def is_locked(self, _: str) -> bool:
         return self.locked
 
-    def silent(self, job: ClusterJob) -> list[str]:
+    def silent_nodes(self, job: ClusterJob) -> list[str]:
         return [node for node in job.nodes if node in self.dead]
 
-    def pulse(self, job: ClusterJob) -> Pulse:
+    def liveness(self, job: ClusterJob) -> Liveness:
         lost = self.silent(job)
-        return Pulse(lost=lost) if lost else Pulse(not self.ended, self.ended, self.failed)
+        return Liveness(lost=lost) if lost else Liveness(not self.ended, self.ended, self.failed)
 
-    def examine(self, _: ClusterJob, nodes: Sequence[str], __: Any, failed: bool = False) -> Findings:
-        found = [Symptom(node, self.sign, "it flaps", self.fatal) for node in nodes if node in self.sick]
-        return Findings(found, unknown=self.unread & set(nodes))
+    def check_health(
+        self, _: ClusterJob, nodes: Sequence[str], __: Any, failed: bool = False
+    ) -> HealthReport:
+        found = [HealthIssue(node, self.sign, "it flaps", self.fatal) for node in nodes if node in self.sick]
+        return HealthReport(found, unknown=self.unread & set(nodes))
 
     def read_spares(self, *_: Any) -> None:
         pass
 
-    def straggler(self, _: ClusterJob) -> Verdict:
+    def straggler(self, _: ClusterJob) -> Straggler:
         return self.verdict
 
-    def idle(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
+    def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
         return [node for node in named or "abcdefghij" if node not in (*job.nodes, *self.dead)]
 
-    def choose(self, _: ClusterJob, count: int, healthy: Sequence[str], **__: Any) -> tuple[Any, Any]:
+    def choose_spares(self, _: ClusterJob, count: int, healthy: Sequence[str], **__: Any) -> tuple[Any, Any]:
         return healthy[:count], {}
 
     def check_spares(self, *_: Any) -> list[str]:

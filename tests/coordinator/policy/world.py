@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Outcome, Timing, Watched, Why
-from cw_snapshot.coordinator.policy.timetable import Start, Timetable
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import JobTiming, RunOutcome, RunReason, ScheduledJob
+from cw_snapshot.coordinator.policy.timetable import StartedRun, Timetable
 
 BEGIN = 1_767_225_600.0
 """2026-01-01 00:00 UTC."""
 
-Run = tuple[float, float, str, Why]
+Run = tuple[float, float, str, RunReason]
 """Ticks, wall, job, why."""
 
 
-def jobs(count: int, timing: Timing, begun: float = 0.0) -> dict[str, Watched]:
-    return {f"job-{n}": Watched(f"job-{n}", 0, begun, timing) for n in range(count)}
+def jobs(count: int, timing: JobTiming, begun: float = 0.0) -> dict[str, ScheduledJob]:
+    return {f"job-{n}": ScheduledJob(f"job-{n}", 0, begun, timing) for n in range(count)}
 
 
 class World:
@@ -28,19 +28,19 @@ class World:
 
     def __init__(
         self,
-        watched: Mapping[str, Watched],
+        watched: Mapping[str, ScheduledJob],
         *,
         parallel: int = 1000,
-        lasts: Callable[[Start], tuple[float, Outcome]] = lambda _: (30.0, Outcome.GOOD),
+        lasts: Callable[[StartedRun], tuple[float, RunOutcome]] = lambda _: (30.0, RunOutcome.GOOD),
         wall: float = BEGIN,
     ) -> None:
         self.table = Timetable(parallel)
-        self.now = Now(wall, 0.0)
+        self.now = Instant(wall, 0.0)
         self.runs: list[Run] = []
         self._lasts = lasts
-        self._ends: list[tuple[float, str, Outcome]] = []
+        self._ends: list[tuple[float, str, RunOutcome]] = []
         self._under_way: set[str] = set()
-        self.table.watch(watched, {}, self.now)
+        self.table.set_jobs(watched, {}, self.now)
 
     def until(self, ticks: float) -> None:
         """Let time go on."""
@@ -51,7 +51,7 @@ class World:
                 self.runs.append((self.now.ticks, self.now.wall, start.job, start.why))
                 seconds, outcome = self._lasts(start)
                 heappush(self._ends, (self.now.ticks + seconds, start.job, outcome))
-            wakes = self.table.wakes()
+            wakes = self.table.next_wakeup()
             ends = self._ends[0][0] if self._ends else ticks
             following = min(ends, ticks if wakes is None else wakes)
             if following >= ticks:
@@ -61,11 +61,11 @@ class World:
             while self._ends and self._ends[0][0] <= self.now.ticks:
                 _, job, outcome = heappop(self._ends)
                 self._under_way.remove(job)
-                self.table.ended(job, outcome, self.now)
+                self.table.finish_run(job, outcome, self.now)
 
     def pass_time(self, seconds: float) -> None:
-        self.now = Now(self.now.wall + seconds, self.now.ticks + seconds)
+        self.now = Instant(self.now.wall + seconds, self.now.ticks + seconds)
 
     def set_clock(self, seconds: float) -> None:
         """Somebody sets the wall's clock, forward or back."""
-        self.now = Now(self.now.wall + seconds, self.now.ticks)
+        self.now = Instant(self.now.wall + seconds, self.now.ticks)

@@ -17,12 +17,12 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cache import peers
-from cw_snapshot.coordinator.cache.node_cache import Cache
+from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.monitoring import link_probe
 from cw_snapshot.coordinator.protocol import acceptor, page_stream
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.lab import certificates
 from tests.engine import eventually
@@ -32,7 +32,7 @@ HOST, PLACES, NEVER = "127.0.0.1", 8, timedelta(hours=1)
 
 @pytest.fixture(autouse=True)
 def few_places(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acceptor, "MOST_CLIENTS", PLACES)
+    monkeypatch.setattr(acceptor, "MAX_CLIENTS", PLACES)
 
 
 @contextmanager
@@ -97,27 +97,31 @@ def test_the_address_with_the_most_clients_makes_room() -> None:
 def test_a_move(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(page_stream, "HANDSHAKE", NEVER)
     key, patient = os.urandom(32), timedelta(seconds=30)
-    with closing(page_stream.PageSender(HOST, key)) as sender, silent(sender.port) as crowd:
+    with closing(page_stream.PageStreamSender(HOST, key)) as sender, silent(sender.port) as crowd:
         with ThreadPoolExecutor(1) as aside:
             accepted = aside.submit(sender.accept, patient)
-            page_stream.PageReceiver(HOST, print, lambda _: None).dial(sender.port, key, patient)
+            page_stream.PageStreamReceiver(HOST, print, lambda _: None).connect(sender.port, key, patient)
             accepted.result()
         assert sender.probe() > 0
         await_end(crowd[-1])
 
 
 def test_a_move_that_nobody_joins() -> None:
-    sender = page_stream.PageSender(HOST, bytes(32))
-    with closing(sender), silent(sender.port, 1), pytest.raises(page_stream.PageLinkError, match="timed out"):
+    sender = page_stream.PageStreamSender(HOST, bytes(32))
+    with (
+        closing(sender),
+        silent(sender.port, 1),
+        pytest.raises(page_stream.PageStreamError, match="timed out"),
+    ):
         sender.accept(timedelta(seconds=0.1))
 
 
 def test_a_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "HANDSHAKE", NEVER)
     monkeypatch.setattr(peers, "_HANDSHAKE", timedelta(seconds=30))
-    cache = peers.CacheServer(Cache(tmp_path / "cache", 1000), HOST)
+    cache = peers.CacheServer(NodeCache(tmp_path / "cache", 1000), HOST)
     with silent(cache.port, 2 * PLACES) as crowd:
-        peer = peers.Peer("job", HOST, cache.port, cache.key("job").hex())
+        peer = peers.CachePeer("job", HOST, cache.port, cache.key("job").hex())
         with closing(peer), pytest.raises(FileNotFoundError):
             peer.read(f"packs/aa/{'a' * 64}", 0, 1)
         await_end(crowd[0])
@@ -141,9 +145,9 @@ def test_an_agents_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     with monkeypatch.context() as patch:
         patch.setattr(resource, "getrlimit", lambda _: (2 * PLACES, 2 * PLACES))
         agent = grpc.server(ThreadPoolExecutor(1), options=server.listener_options())
-    certificates.make("test", {"n1": HOST}, tmp_path)
+    certificates.write_certificates("test", {"n1": HOST}, tmp_path)
     node, caller = (
-        Identity(tmp_path / "ca.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
+        TlsIdentity(tmp_path / "ca.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
         for name in ("n1", "coordinator")
     )
     port = agent.add_secure_port(f"{HOST}:0", node.server())

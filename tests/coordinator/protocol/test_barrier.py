@@ -13,12 +13,12 @@ from cw_snapshot.coordinator.protocol.barrier import (
     RESTORE,
     TAKE,
     Barrier,
-    Command,
-    Do,
-    Member,
-    Outcome,
+    BarrierOutcome,
+    BarrierParticipant,
     Phase,
+    PhaseCommand,
     Reaction,
+    RunPhase,
     Vote,
 )
 
@@ -52,19 +52,19 @@ class Cluster(RuleBasedStateMachine):
     def start(self, count: int) -> None:
         self.now = 0
         self.barrier = Barrier(7, [f"n{i}" for i in range(count)], self.phases)
-        self.members = {name: Member(7, name, self.phases) for name in sorted(self.barrier.nodes)}
+        self.members = {name: BarrierParticipant(7, name, self.phases) for name in sorted(self.barrier.nodes)}
         self.trees = {name: Tree(exists=self.phases is not RESTORE) for name in self.members}
         self.doing: dict[str, Phase] = {}
         self.dead: set[str] = set()
         self.coordinator_dead = False
-        self.wire: list[tuple[str, Command | Vote]] = []
+        self.wire: list[tuple[str, PhaseCommand | Vote]] = []
         self.tell(self.barrier.begin())
 
     # -- what drivers do ----------------------------------------------------------------
 
     def tell(self, phase: Phase | None) -> None:
         if phase is not None and not self.coordinator_dead:
-            self.wire += [(name, Command(self.barrier.epoch, phase)) for name in self.members]
+            self.wire += [(name, PhaseCommand(self.barrier.epoch, phase)) for name in self.members]
 
     def react(self, name: str, reaction: Reaction | None) -> None:
         if isinstance(reaction, Vote):
@@ -124,7 +124,7 @@ class Cluster(RuleBasedStateMachine):
                 assert isinstance(message, Vote)
                 self.tell(self.barrier.vote(message))
         elif to not in self.dead:
-            assert isinstance(message, Command)
+            assert isinstance(message, PhaseCommand)
             self.react(to, self.members[to].command(message))
 
     @precondition(lambda self: self.wire)
@@ -150,7 +150,7 @@ class Cluster(RuleBasedStateMachine):
         self.now += 1
         name = data.draw(st.sampled_from(sorted(self.members)))
         if name not in self.dead:
-            self.react(name, self.members[name].alone("nothing was heard in time"))
+            self.react(name, self.members[name].lose_coordinator("nothing was heard in time"))
 
     @rule(data=st.data())
     def node_dies(self, data: st.DataObject) -> None:
@@ -176,14 +176,14 @@ class Cluster(RuleBasedStateMachine):
         assert self.barrier.vote(Vote(6, f"n{node}", phase, yes, "old")) is None
         assert (self.barrier.phase, self.barrier.outcome, self.barrier.waiting_for) == before
         if member := self.members.get(f"n{node}"):
-            reaction = member.command(Command(6, phase))
+            reaction = member.command(PhaseCommand(6, phase))
             assert reaction == Vote(6, member.node, phase, False, "the epoch here is 7")
 
     # -- what must hold -----------------------------------------------------------------
 
     @invariant()
     def no_snapshot_of_two_instants(self) -> None:
-        if self.phases is RESTORE or self.barrier.outcome is not Outcome.DONE:
+        if self.phases is RESTORE or self.barrier.outcome is not BarrierOutcome.DONE:
             return
         shadows = [tree.shadowed_at for tree in self.trees.values()]
         for tree in self.trees.values():
@@ -192,13 +192,13 @@ class Cluster(RuleBasedStateMachine):
 
     @invariant()
     def go_after_every_shadow_only(self) -> None:
-        told_go = any(isinstance(m, Command) and m.phase is Phase.GO for _, m in self.wire)
+        told_go = any(isinstance(m, PhaseCommand) and m.phase is Phase.GO for _, m in self.wire)
         if self.phases is not RESTORE and told_go:
             assert all(tree.shadowed_at is not None for tree in self.trees.values())
 
     @invariant()
     def done_means_all(self) -> None:
-        if self.barrier.outcome is Outcome.DONE and self.phases is RESTORE:
+        if self.barrier.outcome is BarrierOutcome.DONE and self.phases is RESTORE:
             assert all(tree.completed for tree in self.trees.values())
 
     def teardown(self) -> None:
@@ -208,13 +208,13 @@ class Cluster(RuleBasedStateMachine):
         for name, member in self.members.items():
             if name in self.dead:
                 continue
-            self.react(name, member.alone("time is over"))
+            self.react(name, member.lose_coordinator("time is over"))
             if (phase := self.doing.pop(name, None)) is not None:
                 self.effect(name, phase)
                 for reaction in member.done(phase):
                     self.react(name, reaction)
-            later = member.command(Command(7, Phase.GO))
-            assert not isinstance(later, Do)
+            later = member.command(PhaseCommand(7, Phase.GO))
+            assert not isinstance(later, RunPhase)
             if member.done_phases[-1:] != self.phases[-1:]:
                 assert later == Vote(7, name, Phase.GO, False, member.why)
         assert not any(tree.stopped or tree.locked for tree in self.trees.values())
@@ -231,7 +231,7 @@ class GpuCluster(Cluster):
 
     def react(self, name: str, reaction: Reaction | None) -> None:
         """Nobody begins to give up a GPU before all are locked, or stops before all have done so."""
-        if isinstance(reaction, Do) and reaction.phase in (Phase.HOLD, Phase.STOP):
+        if isinstance(reaction, RunPhase) and reaction.phase in (Phase.HOLD, Phase.STOP):
             wanted = Phase.LOCK if reaction.phase is Phase.HOLD else Phase.HOLD
             assert all(wanted in member.done_phases for member in self.members.values())
         super().react(name, reaction)
@@ -244,13 +244,13 @@ TestTake.settings = TestRestore.settings = settings(max_examples=200, stateful_s
 TestGpuTake.settings = settings(TestTake.settings, max_examples=50)
 
 
-def run_all(barrier: Barrier, members: dict[str, Member], phase: Phase | None) -> None:
+def run_all(barrier: Barrier, members: dict[str, BarrierParticipant], phase: Phase | None) -> None:
     """Deliver everything at once until nothing is told any more."""
     while phase is not None:
         told: Phase | None = None
         for member in members.values():
-            reaction = member.command(Command(barrier.epoch, phase))
-            if isinstance(reaction, Do) and reaction.phase is not Phase.ABORT:
+            reaction = member.command(PhaseCommand(barrier.epoch, phase))
+            if isinstance(reaction, RunPhase) and reaction.phase is not Phase.ABORT:
                 votes = [v for v in member.done(reaction.phase) if isinstance(v, Vote)]
                 told = next(barrier.vote(vote) for vote in votes) or told
             elif isinstance(reaction, Vote):
@@ -260,46 +260,46 @@ def run_all(barrier: Barrier, members: dict[str, Member], phase: Phase | None) -
 
 def test_without_trouble_it_is_done() -> None:
     for phases in (TAKE, GPU_TAKE, RESTORE):
-        members = {name: Member(1, name, phases) for name in ("a", "b", "c")}
+        members = {name: BarrierParticipant(1, name, phases) for name in ("a", "b", "c")}
         barrier = Barrier(1, members, phases)
         run_all(barrier, members, barrier.begin())
-        assert barrier.outcome is Outcome.DONE
+        assert barrier.outcome is BarrierOutcome.DONE
         assert all(member.done_phases == phases for member in members.values())
 
 
 def test_a_node_that_went_by_itself_at_the_very_moment_of_go() -> None:
     """GO is on the wire to both when the deadline of one passes: no commit."""
-    members = {name: Member(1, name, TAKE) for name in ("a", "b")}
+    members = {name: BarrierParticipant(1, name, TAKE) for name in ("a", "b")}
     barrier = Barrier(1, members, TAKE)
     phase: Phase | None = barrier.begin()
     while phase is not Phase.GO:
         assert phase is not None
         told = None
         for member in members.values():
-            member.command(Command(1, phase))
+            member.command(PhaseCommand(1, phase))
             (vote,) = member.done(phase)
             assert isinstance(vote, Vote)
             told = barrier.vote(vote)
         phase = told
-    assert members["a"].alone("its deadline passed") == Do(Phase.ABORT)
-    no = members["a"].command(Command(1, Phase.GO))
+    assert members["a"].lose_coordinator("its deadline passed") == RunPhase(Phase.ABORT)
+    no = members["a"].command(PhaseCommand(1, Phase.GO))
     assert no == Vote(1, "a", Phase.GO, False, "its deadline passed")
-    assert members["b"].command(Command(1, Phase.GO)) == Do(Phase.GO)
+    assert members["b"].command(PhaseCommand(1, Phase.GO)) == RunPhase(Phase.GO)
     assert barrier.vote(no) is Phase.ABORT
     (yes,) = members["b"].done(Phase.GO)
     assert isinstance(yes, Vote)
     assert barrier.vote(yes) is None
-    assert barrier.outcome is Outcome.LOST
+    assert barrier.outcome is BarrierOutcome.LOST
     assert barrier.why == ["a: its deadline passed"]
 
 
 def test_given_up_in_the_middle_of_a_phase() -> None:
     """What is being done is finished, then undone; the vote is a no."""
-    member = Member(1, "a", TAKE)
-    assert member.command(Command(1, Phase.OPEN)) == Do(Phase.OPEN)
-    assert member.command(Command(1, Phase.ABORT)) is None
+    member = BarrierParticipant(1, "a", TAKE)
+    assert member.command(PhaseCommand(1, Phase.OPEN)) == RunPhase(Phase.OPEN)
+    assert member.command(PhaseCommand(1, Phase.ABORT)) is None
     undo, vote = member.done(Phase.OPEN)
-    assert undo == Do(Phase.ABORT)
+    assert undo == RunPhase(Phase.ABORT)
     assert isinstance(vote, Vote)
     assert not vote.yes
 
@@ -322,6 +322,6 @@ def test_how_it_ended_depends_on_whether_go_was_told() -> None:
             assert barrier.phase is phases[until]
             assert barrier.fail("lost") is Phase.ABORT
             went = until >= phases.index(Phase.GO)
-            assert barrier.outcome is (Outcome.LOST if went else Outcome.ABORTED)
+            assert barrier.outcome is (BarrierOutcome.LOST if went else BarrierOutcome.ABORTED)
             assert barrier.fail("again") is None
             assert barrier.why == ["lost"]

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.node import lease_witness
-from cw_snapshot.coordinator.node.lease_witness import Witness, book_of
+from cw_snapshot.coordinator.node.lease_witness import LeaseWitness, lease_state_of
 from cw_snapshot.coordinator.protocol import lease_renewals, lease_rules
 from cw_snapshot.coordinator.protocol.lease_renewals import ASK, GRANT, Renewal
-from cw_snapshot.coordinator.protocol.lease_rules import Book, Lease, majority
+from cw_snapshot.coordinator.protocol.lease_rules import Lease, LeaseState, majority
 
 TERM = 100.0
 
@@ -44,9 +44,9 @@ class World:
         patch.setattr(lease_renewals, "now", lambda: self.clock)
         patch.setattr(lease_witness, "write_json", disk.__setitem__)
         patch.setattr(lease_witness, "read_json", disk.get)
-        patch.setattr(lease_witness, "make_private", lambda _: None)
+        patch.setattr(lease_witness, "make_private_dir", lambda _: None)
         self.rates = {f"w{n}": self.random.uniform(0.996, 1.004) for n in range(self.random.randint(3, 5))}
-        self.witnesses: dict[str, Witness] = {}
+        self.witnesses: dict[str, LeaseWitness] = {}
         self.origins: dict[str, float] = {}
         self.away: set[str] = set()
         self.loss = self.random.choice([0, 0.1, 0.3])
@@ -69,13 +69,13 @@ class World:
         if self.random.random() < 0.1:  # late, doubled or replayed
             self.after(self.random.uniform(0, 2 * TERM), event)
 
-    def at(self, name: str) -> Witness:
+    def at(self, name: str) -> LeaseWitness:
         self.clock = (self.time - self.origins[name]) * self.rates[name]
         return self.witnesses[name]
 
     def reboot(self, name: str) -> None:
         self.origins[name], self.clock = self.time, 0
-        self.witnesses[name] = Witness(name, self.folder / name)
+        self.witnesses[name] = LeaseWitness(name, self.folder / name)
         self.at(name).answer({"job": "j"})
 
     def cut(self, most: int) -> None:
@@ -108,7 +108,7 @@ class World:
             self.after(TERM / 10, partial(self.renew, guard, patience))
 
     def granted(self, guard: Guard, datagram: bytes) -> None:
-        grant = lease_renewals.checked(datagram, GRANT, lambda _: guard.lease.key)
+        grant = lease_renewals.verify_renewal(datagram, GRANT, lambda _: guard.lease.key)
         assert grant
         guard.granted[grant.witness] = max(grant.sent, guard.granted.get(grant.witness, 0))
         dies = guard.lease.deadline(guard.granted) / guard.rate
@@ -128,7 +128,7 @@ class World:
 
         def hear(name: str, answer: Any) -> None:
             if name not in left:
-                left[name] = book_of(answer["book"]).left(answer["silence"]).get(guard.name, 0)
+                left[name] = lease_state_of(answer["book"]).seconds_left(answer["silence"]).get(guard.name, 0)
                 if len(left) == majority(self.rates):
                     self.after(max(left.values()) / 1.004, proven)
 
@@ -158,8 +158,8 @@ def test_there_are_never_two_copies(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     [
         (lease_rules, "DRIFT", 1.0),
         (lease_rules, "majority", lambda witnesses: len(witnesses) // 2),
-        (Book, "fence", lambda book, _: book),
-        (Book, "admit", lambda book, lease, *_: Book((lease,), book.holders, book.fenced)),
+        (LeaseState, "fence", lambda book, _: book),
+        (LeaseState, "admit", lambda book, lease, *_: LeaseState((lease,), book.holders, book.fenced)),
     ],
     ids=lambda mistake: mistake[1],
 )

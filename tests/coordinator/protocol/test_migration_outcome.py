@@ -11,34 +11,34 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.migration.watchdog import MoveWatch
+from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.protocol import migration_outcome
-from cw_snapshot.coordinator.protocol.migration_outcome import Decider, Verdict
-from cw_snapshot.coordinator.records.jobs.decision_log import Ledger
+from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
+from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
 
 KEY, PATIENT, BRIEF = "ab" * 32, timedelta(seconds=30), timedelta(seconds=0.1)
 
 
 @pytest.fixture
 def decider(tmp_path):
-    Ledger(tmp_path).open("op", KEY)
+    DecisionLog(tmp_path).open("op", KEY)
     link = socket.socket(type=socket.SOCK_DGRAM)
     link.bind(("127.0.0.1", 0))
-    threading.Thread(target=MoveWatch(tmp_path)._answer, args=(link,), daemon=True).start()
-    return Decider("n3", f"127.0.0.1:{link.getsockname()[1]}", KEY)
+    threading.Thread(target=MigrationWatchdog(tmp_path)._answer, args=(link,), daemon=True).start()
+    return DecidingNode("n3", f"127.0.0.1:{link.getsockname()[1]}", KEY)
 
 
 def test_asking_before_the_verdict_calls_the_move_off(tmp_path, decider):
-    assert decider.verdict("op", PATIENT) is Verdict.ENDED
-    assert Ledger(tmp_path).write("op", Verdict.WENT) is Verdict.ENDED
+    assert decider.ask_outcome("op", PATIENT) is MigrationOutcome.ENDED
+    assert DecisionLog(tmp_path).write("op", MigrationOutcome.WENT) is MigrationOutcome.ENDED
 
 
 def test_only_a_signed_question_decides(tmp_path, decider):
-    assert replace(decider, key="cd" * 32).verdict("op", BRIEF) is None
-    assert decider.verdict("../op", BRIEF) is None
-    assert decider.answers("op", PATIENT)
-    assert Ledger(tmp_path).write("op", Verdict.WENT) is Verdict.WENT
-    assert decider.verdict("op", PATIENT) is Verdict.WENT
+    assert replace(decider, key="cd" * 32).ask_outcome("op", BRIEF) is None
+    assert decider.ask_outcome("../op", BRIEF) is None
+    assert decider.is_reachable("op", PATIENT)
+    assert DecisionLog(tmp_path).write("op", MigrationOutcome.WENT) is MigrationOutcome.WENT
+    assert decider.ask_outcome("op", PATIENT) is MigrationOutcome.WENT
 
 
 @settings(max_examples=200, deadline=None, derandomize=True)
@@ -46,6 +46,6 @@ def test_only_a_signed_question_decides(tmp_path, decider):
 def test_damaged_questions_get_no_answer(begin, length, instead):
     whole = migration_outcome._signed(KEY, "op", "settle")
     question = whole[:begin] + instead + whole[begin + length :]
-    assert bool(migration_outcome.answer(question, lambda _: KEY, lambda _: Verdict.WENT)) == (
-        question == whole
-    )
+    assert bool(
+        migration_outcome.answer_datagram(question, lambda _: KEY, lambda _: MigrationOutcome.WENT)
+    ) == (question == whole)

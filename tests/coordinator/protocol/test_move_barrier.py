@@ -7,7 +7,15 @@ from collections import Counter
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.barrier import MOVE, Barrier, Command, Member, Outcome, Phase, Vote
+from cw_snapshot.coordinator.protocol.barrier import (
+    MIGRATION,
+    Barrier,
+    BarrierOutcome,
+    BarrierParticipant,
+    Phase,
+    PhaseCommand,
+    Vote,
+)
 
 MEMBERS = ("decider", "destination", "source", "other source", "staying")
 
@@ -15,10 +23,10 @@ MEMBERS = ("decider", "destination", "source", "other source", "staying")
 class World:
     """Members as their workers, guards and agents act, and the decider's write-once verdict."""
 
-    def __init__(self, seed, barrier=Barrier, member=Member):
+    def __init__(self, seed, barrier=Barrier, member=BarrierParticipant):
         self.dice = random.Random(seed)  # noqa: S311
-        self.barrier = barrier(7, MEMBERS, MOVE)
-        self.members = {name: member(7, name, MOVE) for name in MEMBERS}
+        self.barrier = barrier(7, MEMBERS, MIGRATION)
+        self.members = {name: member(7, name, MIGRATION) for name in MEMBERS}
         self.verdict = None
         self.obeyed = {}
         self.promised, self.asking, self.dead = set(), set(), set()
@@ -28,7 +36,7 @@ class World:
 
     def tell(self, phase):
         if phase is not None and "coordinator" not in self.dead:
-            self.wire += [(name, Command(7, phase)) for name in MEMBERS]
+            self.wire += [(name, PhaseCommand(7, phase)) for name in MEMBERS]
 
     def obey(self, name, verdict):
         assert self.obeyed.setdefault(name, verdict) == verdict
@@ -87,20 +95,20 @@ class World:
             case 3:
                 self.work("it failed")
             case 4 if name not in self.dead:
-                self.react(name, self.members[name].alone("its deadline"))
+                self.react(name, self.members[name].lose_coordinator("its deadline"))
             case 5:
                 self.dead.add(name)
                 self.doing.pop(name, None)
                 self.asking.add(name) if name in self.promised else self.obey(name, "ended")
 
     def run(self):
-        troubled = MOVE[self.dice.randrange(len(MOVE)) :]
+        troubled = MIGRATION[self.dice.randrange(len(MIGRATION)) :]
         while self.wire or self.doing:
             self.dice.choice([self.deliver, self.deliver, self.work, self.ask])()
             if self.barrier.phase in troubled and self.dice.random() < 0.05:
                 self.mishap()
         for name in sorted(set(MEMBERS) - self.dead):
-            self.react(name, self.members[name].alone("its deadline"))
+            self.react(name, self.members[name].lose_coordinator("its deadline"))
         while self.asking:
             self.ask()
         assert set(self.obeyed) == set(MEMBERS), "somebody stays paused"
@@ -110,9 +118,9 @@ class World:
 def test_all_members_obey_one_verdict():
     seen = Counter(World(seed).run() for seed in range(2000))
     assert set(seen) == {
-        (Outcome.DONE, "went"),
-        (Outcome.ABORTED, "ended"),
-        *((outcome, verdict) for outcome in (Outcome.IN_DOUBT, None) for verdict in ("went", "ended")),
+        (BarrierOutcome.DONE, "went"),
+        (BarrierOutcome.ABORTED, "ended"),
+        *((outcome, verdict) for outcome in (BarrierOutcome.IN_DOUBT, None) for verdict in ("went", "ended")),
     }
 
 
@@ -121,8 +129,8 @@ class AbortsLate(Barrier):
         return super().fail(why) and Phase.ABORT
 
 
-class ResumesAlone(Member):
-    def alone(self, why):
+class ResumesAlone(BarrierParticipant):
+    def lose_coordinator(self, why):
         return self._end(why, aborted=True)
 
 

@@ -8,29 +8,29 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.nic_choice import NOT_YET, NicStep, NicsThenCut
-from cw_snapshot.coordinator.protocol.quiesce import Cut, Step
+from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, NicStep, QuiesceRounds
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
 
 NICS = ("eth0", "eth1", "eth2")
 Facts = dict[str, Any]
 OLDER = {"statuses": [{"pid": 7, "busy": False, "counts": {}, "comms": [{"id": "A", "rank": 0, "size": 2}]}]}
 
 
-def cut() -> Cut:
-    return Cut(timedelta(seconds=2), timedelta(seconds=60))
+def cut() -> QuiesceSearch:
+    return QuiesceSearch(timedelta(seconds=2), timedelta(seconds=60))
 
 
 def node(name: str, comms: str = "A", nics: tuple[str, ...] = NICS, binds: bool = True) -> Facts:
     listeners = {nic: [f"{name}/{nic or 'eth0'}", 1] for nic in ("", *nics)}
     site = {"comms": list(comms), "address": f"{name}/eth0", "listeners": listeners, "token": name}
-    return {**NOT_YET, "sites": [site | {"binds": binds}]}
+    return {**BUSY_REPORT, "sites": [site | {"binds": binds}]}
 
 
 def choose(
     first: Mapping[str, Facts], dead: Callable[[str, str, str], bool]
 ) -> tuple[Mapping[str, Facts], int]:
     """The last replies, and the most connections that a node has tried."""
-    chair, tried = NicsThenCut(cut()), dict.fromkeys(first, 0)
+    chair, tried = QuiesceRounds(cut()), dict.fromkeys(first, 0)
     told = chair(first, 0)
     while any(reply["step"] == NicStep.PROBE for reply in told.values()):
         reports = dict(first)
@@ -87,9 +87,9 @@ def test_only_nodes_that_share_communicators_need_each_other() -> None:
 def test_an_older_agent_waits_and_is_named() -> None:
     first = {"n1": node("n1"), "n2": OLDER, "n3": node("n3")}
     told, _ = choose(first, without())
-    assert (told["n1"]["unchecked"], told["n2"]) == (["n2"], {"step": Step.TARGET, "values": [{}]})
+    assert (told["n1"]["unchecked"], told["n2"]) == (["n2"], {"step": QuiesceStep.TARGET, "values": [{}]})
     assert choose(first, without("n3/eth0"))[0]["n1"]["step"] == NicStep.REFUSE
 
 
 def test_an_older_coordinator_takes_the_first_question_for_a_busy_rank() -> None:
-    assert cut()({"n1": node("n1")}, 0)["n1"]["step"] == Step.TARGET
+    assert cut()({"n1": node("n1")}, 0)["n1"]["step"] == QuiesceStep.TARGET

@@ -13,9 +13,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.protocol.encrypted_connection import SealedConnection
-from cw_snapshot.coordinator.protocol.page_stream import Pace, PageLinkError, PageReceiver, PageSender
-from cw_snapshot.snapshot.migration.sender import PARCEL_BYTES
+from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.page_stream import (
+    CompressionChooser,
+    PageStreamError,
+    PageStreamReceiver,
+    PageStreamSender,
+)
+from cw_snapshot.snapshot.migration.sender import BATCH_BYTES
 
 KEY, HOST, PATIENT = bytes(range(32)), "127.0.0.1", timedelta(seconds=30)
 
@@ -30,7 +35,7 @@ def pack(data):
 
 @pytest.fixture
 def sender():
-    with closing(PageSender(HOST, KEY)) as made:
+    with closing(PageStreamSender(HOST, KEY)) as made:
         yield made
 
 
@@ -38,12 +43,12 @@ def join(sender, take_in, failed=lambda _: None, before=lambda: None):
     with ThreadPoolExecutor(1) as aside:
         accepted = aside.submit(sender.accept, PATIENT)
         before()
-        PageReceiver(HOST, take_in, failed).dial(sender.port, KEY, PATIENT)
+        PageStreamReceiver(HOST, take_in, failed).connect(sender.port, KEY, PATIENT)
         accepted.result()
 
 
 def test_every_parcel_has_arrived_once_when_send_returns(sender):
-    got, sent = [], [os.urandom(PARCEL_BYTES), b"", *(bytes([n]) * 50_000 for n in range(70))]
+    got, sent = [], [os.urandom(BATCH_BYTES), b"", *(bytes([n]) * 50_000 for n in range(70))]
     join(sender, lambda parcel: got.append(bytes(parcel)))
     assert sender.probe() > 0
     sender.send(map(pack, sent))
@@ -53,8 +58,8 @@ def test_every_parcel_has_arrived_once_when_send_returns(sender):
 
 def test_a_caller_without_the_key_does_not_get_in_or_in_the_way(sender):
     def stranger():
-        with pytest.raises(PageLinkError):
-            PageReceiver(HOST, pytest.fail, print).dial(sender.port, bytes(32), PATIENT)
+        with pytest.raises(PageStreamError):
+            PageStreamReceiver(HOST, pytest.fail, print).connect(sender.port, bytes(32), PATIENT)
 
     got = []
     join(sender, lambda parcel: got.append(bytes(parcel)), before=stranger)
@@ -73,7 +78,7 @@ def test_urgent_parcels_pass_pages_that_are_stuck(sender):
 
 def test_a_failure_at_the_destination_ends_the_send(sender):
     join(sender, lambda _: 1 / 0)
-    with pytest.raises(PageLinkError):
+    with pytest.raises(PageStreamError):
         sender.send([pack(b"x")] * 100)
 
 
@@ -88,8 +93,8 @@ def test_another_thread_breaks_a_wait_with_its_own_cause(sender):
 def test_frames_are_unreadable_and_neither_changed_nor_replayed(at, flip):
     with socket.create_server((HOST, 0)) as server, ThreadPoolExecutor(1) as aside:
         a, b = socket.create_connection(server.getsockname()), server.accept()[0]
-        other = aside.submit(SealedConnection, b, KEY, 64, PATIENT)
-        one, two = SealedConnection(a, KEY, 64, PATIENT, dialled=True), other.result()
+        other = aside.submit(EncryptedConnection, b, KEY, 64, PATIENT)
+        one, two = EncryptedConnection(a, KEY, 64, PATIENT, dialled=True), other.result()
     with a, b:
         one.send(1, b"secret")
         frame = bytearray(b.recv(27, socket.MSG_WAITALL))
@@ -105,9 +110,9 @@ def test_frames_are_unreadable_and_neither_changed_nor_replayed(at, flip):
 
 @pytest.mark.parametrize(("rate", "saved", "pays"), [(3e7, 0.6, True), (3e7, 0.05, False), (2e9, 0.6, False)])
 def test_compression_is_used_where_it_is_quicker(rate, saved, pays):
-    pace, used = Pace(), 0
+    pace, used = CompressionChooser(), 0
     for _ in range(320):
-        if pace.compresses():
+        if pace.should_compress():
             used += 1
             pace.compressed(int(1e6 * saved), 1e6 / 4e8)
         pace.sent(10**6, 1e6 / rate)

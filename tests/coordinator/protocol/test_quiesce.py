@@ -9,7 +9,12 @@ from functools import cache
 
 import pytest
 
-from cw_snapshot.coordinator.protocol.quiesce import Cut, Step, behind, raise_targets
+from cw_snapshot.coordinator.protocol.quiesce import (
+    QuiesceSearch,
+    QuiesceStep,
+    raise_targets,
+    unreached_targets,
+)
 
 COMMS = {"A": (0, 1), "B": (0, 2), "W": (0, 1, 2)}
 PROGRAMS = {
@@ -89,7 +94,9 @@ def search(text, gate=behind_anywhere):
             ]
             continue
         statuses = [{"counts": dict(reports[r]), "comms": comms[r]} for r in ranks]
-        lagging = tuple(frozenset(one.items()) for one in behind(raise_targets({}, statuses), statuses))
+        lagging = tuple(
+            frozenset(one.items()) for one in unreached_targets(raise_targets({}, statuses), statuses)
+        )
         if not any(lagging):
             outcomes.add("cut" if now == reports and all(matched(r, at) for r in ranks) else "wrong")
             waiting += further
@@ -136,19 +143,21 @@ def rounds(cut, now, *ranks):
 
 @pytest.fixture
 def cut():
-    return Cut(timedelta(seconds=2), timedelta(seconds=60))
+    return QuiesceSearch(timedelta(seconds=2), timedelta(seconds=60))
 
 
 def test_the_steps_of_a_cut(cut):
-    assert rounds(cut, 0, {}, {"counts": {}}) == {"step": Step.TARGET, "values": [{"A": 3}]}
-    assert rounds(cut, 1, {}, {"busy": True})["step"] is Step.TARGET
-    assert rounds(cut, 2, {}, {})["step"] is Step.PREPARE
-    assert rounds(cut, 3, {"fresh": "ff"}, {}) == {"step": Step.ARM, "values": [{"A": "ff"}]}
+    assert rounds(cut, 0, {}, {"counts": {}}) == {"step": QuiesceStep.TARGET, "values": [{"A": 3}]}
+    assert rounds(cut, 1, {}, {"busy": True})["step"] is QuiesceStep.TARGET
+    assert rounds(cut, 2, {}, {})["step"] is QuiesceStep.PREPARE
+    assert rounds(cut, 3, {"fresh": "ff"}, {}) == {"step": QuiesceStep.ARM, "values": [{"A": "ff"}]}
 
 
 def test_ranks_that_stick_are_thawed_and_in_the_end_named(cut):
     told = [rounds(cut, now, {}, {"counts": {"A": 2}}) for now in range(38)]
-    assert [t["step"] for t in told if t["step"] is not Step.TARGET] == [Step.RETRY] * 3 + [Step.FAIL]
+    assert [t["step"] for t in told if t["step"] is not QuiesceStep.TARGET] == [QuiesceStep.RETRY] * 3 + [
+        QuiesceStep.FAIL
+    ]
     assert told[-1]["why"] == ["n1 pid 7 made 2 of 3 calls on A"]
 
 
@@ -156,7 +165,7 @@ def test_ranks_may_follow_one_that_has_destroyed_their_communicator(cut):
     gone = {"comms": [], "counts": {}}
     assert rounds(cut, 0, gone, {})["values"] == [{}]
     assert rounds(cut, 1, gone, {})["values"] == [{"A": 4}]
-    assert rounds(cut, 1.5, gone, gone)["step"] is Step.ARM
+    assert rounds(cut, 1.5, gone, gone)["step"] is QuiesceStep.ARM
 
 
 def test_ranks_connect_in_up_only_if_all_can(cut):

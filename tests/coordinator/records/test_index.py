@@ -14,24 +14,24 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli.manual.known_names import Kind, known_names
+from cw_snapshot.cli.manual.known_names import NameKind, known_names
 from cw_snapshot.coordinator.cluster.jobs import may_run
 from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.policy.jobs import discovery
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.index import backfill, entries
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
-from cw_snapshot.coordinator.records.jobs.decision_log import PROMISE
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, tree_store
-from cw_snapshot.coordinator.records.jobs.standbys import Standbys
-from cw_snapshot.coordinator.records.jobs.user_view import OwnJobs, running_jobs_of
+from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
+from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords, running_jobs_of
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.launch import LaunchedTree
 from tests.coordinator.cluster.test_jobs import IDLE, cluster
 
 _HOOKS: list[Callable[[str, str], None]] = []
@@ -63,7 +63,7 @@ def before_each_file_call(hook: Callable[[str, str], None]) -> Iterator[None]:
 def record_of(store: JobStore, job: str, *, runs: bool, incarnation: int = 0, owner: str = "") -> JobRecord:
     stat, own = procfs.read_stat(os.getpid()), store.folder(job) / str(incarnation)
     own.mkdir(parents=True, exist_ok=True)
-    launched, status = Launched(stat.pid, stat.starttime, 1), own / "status.json"
+    launched, status = LaunchedTree(stat.pid, stat.starttime, 1), own / "status.json"
     record = new_record(
         job, incarnation, launched, root=1, command=["x"], folder="/", log="/log", status=status
     )
@@ -104,18 +104,19 @@ def test_ended_jobs_are_read_once(tmp_path: Path) -> None:
         agent, seen = Agent("n1", Settings(state)), list[tuple[str, str]]()
 
         def read() -> None:
-            assert [job.id for job in discovery.running_jobs(Settings(state), Now.read(), print, Ends())] == [
-                "runs"
-            ]
-            assert [job.id for job in discovery.movable_jobs(Settings(state), {})] == ["tree-runs"]
+            assert [
+                job.id
+                for job in discovery.running_jobs(Settings(state), Instant.now(), print, AllocationEndTimes())
+            ] == ["runs"]
+            assert [job.id for job in discovery.healable_jobs(Settings(state), {})] == ["tree-runs"]
             assert agent.describe(wire.DescribeRequest(job="runs")).running_jobs == ["runs", "tree-runs"]
-            assert running(OwnJobs(state, 0)) == ["runs"]
+            assert running(UserJobRecords(state, 0)) == ["runs"]
             assert running_jobs_of(state, "uid:0") == {"runs", "tree-runs"}
-            assert not agent.moves.parked("move")
+            assert not agent.moves.is_prepared("move")
 
         read()
-        with ClusterJobs(state).alone("tree-runs"):  # our own changes cause no search
-            ClusterJobs(state).save(on_nodes("tree-runs", lease=5))
+        with ClusterJobStore(state).lock("tree-runs"):  # our own changes cause no search
+            ClusterJobStore(state).save(on_nodes("tree-runs", lease=5))
         with before_each_file_call(lambda *call: seen.append(call)):
             read()
         return [(event, path.removeprefix(str(state))) for event, path in seen if path.startswith(str(state))]
@@ -177,15 +178,15 @@ def test_a_search_that_is_cut_short_or_can_not_write(tmp_path: Path) -> None:
 
 def test_what_an_older_release_starts_later(tmp_path: Path) -> None:
     """tests/release/test_upgrade.py has the jobs with a cw-init."""
-    store, jobs = tree_store(tmp_path, 1), ClusterJobs(tmp_path)
+    store, jobs = tree_store(tmp_path, 1), ClusterJobStore(tmp_path)
     as_a_release(store, "again", runs=False)
     on_nodes_as_a_release(tmp_path, on_nodes("again", stopped=True))
     assert (running(store), jobs.active()) == ([], [])
     os.utime(tmp_path / "cluster-jobs", ns=(stamp := jobs.index.stamp - 10**8, stamp))  # time passes
-    jobs.index.complete(stamp)
+    jobs.index.mark_complete(stamp)
 
     Path(store.find("again").record.status).unlink()
-    Standbys(tmp_path).bind(os.getpid(), "again")
+    StandbyRegistry(tmp_path).bind(os.getpid(), "again")
     on_nodes_as_a_release(tmp_path, on_nodes("again", incarnation=1))
     jobs.save(on_nodes("ours"))
     assert running(store) == ["again"]
@@ -199,10 +200,10 @@ def test_what_leaves_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     store.save(replace(record_of(store, "rebooted", runs=True), boot="earlier"))
     store.save(replace(record_of(store, "unseen", runs=True), space=1))
     shutil.rmtree(store.folder("removed"))
-    (store.folder("parked") / PROMISE).write_text('{"operation": "move"}')
+    (store.folder("parked") / PREPARED_FILE).write_text('{"operation": "move"}')
     assert running(store) == []
     assert sorted(store.index.entries()) == ["parked", "unseen"]
-    assert Agent("n1", Settings(tmp_path)).moves.parked("move")
+    assert Agent("n1", Settings(tmp_path)).moves.is_prepared("move")
 
     # Without any reader, too.
     store = JobStore(tmp_path)
@@ -214,23 +215,23 @@ def test_what_leaves_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert list(store.index.entries()) == ["job-11"]
     assert 3 < len(store.index.recent()) <= 7
     monkeypatch.undo()
-    assert len(known_names(Kind.JOB, {"state_dir": str(tmp_path)})) == 12
+    assert len(known_names(NameKind.JOB, {"state_dir": str(tmp_path)})) == 12
 
 
 def test_a_job_on_nodes_leaves_when_all_say_that_it_has_ended(tmp_path: Path) -> None:
-    jobs, job = ClusterJobs(tmp_path), on_nodes("job")
+    jobs, job = ClusterJobStore(tmp_path), on_nodes("job")
     nodes = cluster(n1=IDLE, n2=None)
     jobs.save(job)
     nodes.nodes["n1"].job = lambda *_: wire.JobFacts(state=wire.JobFacts.ENDED)
     may_run(jobs, job, nodes, print)
     assert jobs.active() == [job], "n2 is silent"
     nodes.nodes["n2"].job = nodes.nodes["n1"].job
-    with jobs.alone("job"):
+    with jobs.lock("job"):
         may_run(jobs, job, nodes, print)
     assert jobs.active() == [job], "its trees may be about to start"
     may_run(jobs, job, nodes, print)
     assert jobs.active() == []
-    assert [one.id for one in discovery.movable_jobs(Settings(tmp_path), {}, ["job"])] == ["job"]
+    assert [one.id for one in discovery.healable_jobs(Settings(tmp_path), {}, ["job"])] == ["job"]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +249,7 @@ def test_a_damaged_record_fails_its_job_alone(tmp_path: Path, file: str, text: s
     )
     assert [view.record.id for view in store.all_running(told.append)] == ["good"]
     assert [line.partition(":")[0] for line in told] == ["job bad"]
-    assert (running(OwnJobs(tmp_path, 2)), running(OwnJobs(tmp_path, 1))) == ([], ["good"])
+    assert (running(UserJobRecords(tmp_path, 2)), running(UserJobRecords(tmp_path, 1))) == ([], ["good"])
     assert sorted(store.index.entries()) == ["bad", "good"]
     agent = Agent("n1", Settings(tmp_path))
     assert agent.describe(wire.DescribeRequest(job="good")).running_jobs == ["good"]

@@ -12,14 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.local import (
-    JobNotRunningError,
-    JobOutOfSightError,
-    JobRecord,
-    JobState,
-    JobStore,
-    PartOfJobError,
-)
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError, JobOutOfSightError, PartOfJobError
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.liveness import RUNNING_LOCK
 from cw_snapshot.errors import CwError
@@ -47,7 +41,7 @@ def record(tmp_path: Path) -> JobRecord:
         root=2,
         boot=procfs.boot_id(),
         started="2026-01-02T03:04:05+00:00",
-        space=procfs.our_space(),
+        space=procfs.own_pid_namespace(),
         inside=FOREIGN,
     )
 
@@ -90,7 +84,7 @@ def test_a_job_of_an_older_version_runs_while_its_log_is_written(tmp_path: Path,
 
 
 @pytest.mark.parametrize(
-    ("inside", "error"), [(FOREIGN, JobOutOfSightError), (procfs.our_space(), PartOfJobError)]
+    ("inside", "error"), [(FOREIGN, JobOutOfSightError), (procfs.own_pid_namespace(), PartOfJobError)]
 )
 def test_nothing_is_done_to_a_job_out_of_sight(
     tmp_path: Path, record: JobRecord, inside: int, error: type[CwError]

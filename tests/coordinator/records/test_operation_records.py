@@ -12,17 +12,17 @@ import pytest
 
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError, JobStore
 from cw_snapshot.coordinator.records.operation_records import (
-    JobIsRestoredError,
+    JobBeingRestoredError,
     OperationNotFoundError,
     find_operation,
     host,
-    last_durable,
+    last_durable_seconds,
     operation_of_snapshot,
-    standing,
+    status_of,
     summary,
 )
-from cw_snapshot.coordinator.records.operations.expiry import to_forget
-from cw_snapshot.coordinator.records.requester import who, who_text
+from cw_snapshot.coordinator.records.operations.expiry import expired_records
+from cw_snapshot.coordinator.records.requester import format_requester, identify_requester
 from cw_snapshot.snapshot.kernel import procfs
 
 NOW = datetime(2026, 6, 15, 12, 0, 0, tzinfo=UTC)
@@ -39,18 +39,18 @@ def never(_: str) -> bool:
 
 def test_the_newest_are_kept() -> None:
     names = [name(3), name(1), name(2), name(4, ".0")]
-    assert to_forget(names, NOW, 2, YEAR, never) == [name(4, ".0"), name(3)]
-    assert to_forget(names, NOW, 4, YEAR, never) == []
+    assert expired_records(names, NOW, 2, YEAR, never) == [name(4, ".0"), name(3)]
+    assert expired_records(names, NOW, 4, YEAR, never) == []
 
 
 def test_the_young_are_kept() -> None:
     names = [name(181), name(180.001), name(179.999), name(1)]
-    assert to_forget(names, NOW, 100, timedelta(days=180), never) == names[:2]
+    assert expired_records(names, NOW, 100, timedelta(days=180), never) == names[:2]
 
 
 def test_what_runs_is_kept_and_what_is_not_ours_too() -> None:
     names = ["notes.txt", "0000", name(300), name(200)]
-    assert to_forget(names, NOW, 1, timedelta(days=1), lambda n: n == name(300)) == [name(200)]
+    assert expired_records(names, NOW, 1, timedelta(days=1), lambda n: n == name(300)) == [name(200)]
 
 
 def here(**others: Any) -> dict[str, Any]:
@@ -67,15 +67,15 @@ def here(**others: Any) -> dict[str, Any]:
         (here(), "running"),
         (here(starttime=1), "died"),
         (here(boot="of yesterday"), "died"),
-        (here(space=procfs.our_space()), "running"),
+        (here(space=procfs.own_pid_namespace()), "running"),
         (here(space=1), "elsewhere"),
         ({**here(boot="another"), "who": {"host": "another"}}, "elsewhere"),
-        ({**here(starttime=1, space=procfs.our_space()), "who": {"host": "n1"}}, "died"),
+        ({**here(starttime=1, space=procfs.own_pid_namespace()), "who": {"host": "n1"}}, "died"),
         ({"outcome": "running"}, "died"),
     ],
 )
 def test_standing(record: dict[str, Any], expected: str) -> None:
-    assert standing(record) == expected
+    assert status_of(record) == expected
 
 
 def write(state: Path, op: str, **record: Any) -> Path:
@@ -103,8 +103,8 @@ def test_the_last_take_is_no_part_and_no_plan(tmp_path: Path) -> None:
     write(tmp_path, name(2), kind="take", result={"durable_seconds": 7.0, "snapshot": "s"})
     write(tmp_path, name(1, ".0"), kind="take", result={})
     write(tmp_path, name(0), kind="plan", result={})
-    assert last_durable(tmp_path, "j") == 7.0
-    assert last_durable(tmp_path, "other") is None
+    assert last_durable_seconds(tmp_path, "j") == 7.0
+    assert last_durable_seconds(tmp_path, "other") is None
     assert operation_of_snapshot(tmp_path, "s")
 
 
@@ -122,16 +122,16 @@ def test_summary(tmp_path: Path) -> None:
 
 def test_who(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getuid", lambda: 0)
-    found = who({})
+    found = identify_requester({})
     assert found == {"user": "root", "uid": 0, "host": host()}
-    assert who_text(found) == f"root@{host()}"
-    found = who({"SUDO_USER": "alice"})
+    assert format_requester(found) == f"root@{host()}"
+    found = identify_requester({"SUDO_USER": "alice"})
     assert found["sudo_user"] == "alice"
-    assert who_text(found) == f"alice (as root)@{host()}"
-    assert who({"SUDO_USER": "root"}) == {"user": "root", "uid": 0, "host": host()}
+    assert format_requester(found) == f"alice (as root)@{host()}"
+    assert identify_requester({"SUDO_USER": "root"}) == {"user": "root", "uid": 0, "host": host()}
     monkeypatch.setattr(os, "getuid", lambda: 4_000_000)
-    assert who({})["user"] == "4000000"
-    assert who_text({}) == "-"
+    assert identify_requester({})["user"] == "4000000"
+    assert format_requester({}) == "-"
 
 
 def test_nobody_is_told_to_restore_a_job_that_is_being_restored(tmp_path: Path) -> None:
@@ -139,5 +139,5 @@ def test_nobody_is_told_to_restore_a_job_that_is_being_restored(tmp_path: Path) 
     with pytest.raises(JobNotFoundError):
         JobStore(tmp_path).running("j")
     running = write(tmp_path, name(1).replace("take", "restore"), **here())
-    with pytest.raises(JobIsRestoredError, match=running.name):
+    with pytest.raises(JobBeingRestoredError, match=running.name):
         JobStore(tmp_path).running("j")

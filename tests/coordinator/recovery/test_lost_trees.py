@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.lost_trees import (
-    Sighting,
-    assess,
+    TreeRecord,
+    assess_loss,
     is_outdated,
     lineage,
-    orphans,
-    out_of_reach,
-    reconstruct,
-    stale,
+    orphaned_trees,
+    reconstruct_job,
+    stale_trees,
+    unreachable_trees,
 )
-from cw_snapshot.coordinator.recovery.step_numbers import USUAL, steps_in
+from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
 from cw_snapshot.storage.format.commit import Commit, NodeManifest
 
 JOB = ClusterJob("job", 1, ["a", "b"], [], "2001")
-A, B = Sighting("a", 0, 1, "running", started="2001"), Sighting("b", 1, 1, "running", started="2001")
+A, B = TreeRecord("a", 0, 1, "running", started="2001"), TreeRecord("b", 1, 1, "running", started="2001")
 
 
 def ended(sighting, code):
@@ -58,7 +58,7 @@ def commit(number, job):
     ],
 )
 def test_what_is_lost(job, seen, awake, lost, suspects):
-    loss = assess(job, seen, list(awake))
+    loss = assess_loss(job, seen, list(awake))
     assert (loss.trees, loss.suspects) == (lost, suspects)
 
 
@@ -73,33 +73,33 @@ def test_what_is_lost(job, seen, awake, lost, suspects):
     ],
 )
 def test_what_is_lost_with_a_broken_node(job, seen, awake, lost, suspects):
-    loss = assess(job, seen, list(awake), broken=["b"])
+    loss = assess_loss(job, seen, list(awake), broken=["b"])
     assert (loss.trees, loss.suspects) == (lost, suspects)
 
 
 def test_a_record_is_outdated_by_what_is_newer_only():
-    old = Sighting("c", 1, 0, "running", started="2000")
+    old = TreeRecord("c", 1, 0, "running", started="2000")
     assert not is_outdated(JOB, [A, B, old])
-    assert stale(JOB, [A, B, old]) == [old]
+    assert stale_trees(JOB, [A, B, old]) == [old]
     restarted = replace(old, started="2002")
-    assert stale(JOB, [restarted]) == []
+    assert stale_trees(JOB, [restarted]) == []
     for newer in (restarted, replace(B, node="c"), replace(A, incarnation=2, restored_from="x")):
         assert is_outdated(JOB, [newer])
 
 
 def test_the_nodes_know_more_than_the_snapshot():
     moved = [replace(B, node="c"), replace(B, state="lost")]
-    assert reconstruct(commit(1, JOB), moved).nodes == ["a", "c"]
-    restored = Sighting("d", 0, 2, "running", started="2002", restored_from="x")
-    job = reconstruct(commit(1, JOB), [ended(A, 137), restored])
+    assert reconstruct_job(commit(1, JOB), moved).nodes == ["a", "c"]
+    restored = TreeRecord("d", 0, 2, "running", started="2002", restored_from="x")
+    job = reconstruct_job(commit(1, JOB), [ended(A, 137), restored])
     assert (job.nodes, job.incarnation, job.restored_from) == (["d", "b"], 2, "x")
-    restarted = reconstruct(commit(1, JOB), [replace(A, started="2999")])
+    restarted = reconstruct_job(commit(1, JOB), [replace(A, started="2999")])
     assert lineage(restarted, [commit(1, JOB)]) == []
 
 
 def test_an_earlier_run_elsewhere_does_not_hide_a_dead_node():
     seen = [replace(ended(A, 0), node="c", started="2000"), B]
-    assert assess(reconstruct(commit(1, JOB), seen), seen, ["b", "c"]).nodes == ["a"]
+    assert assess_loss(reconstruct_job(commit(1, JOB), seen), seen, ["b", "c"]).nodes == ["a"]
 
 
 def test_only_this_runs_past_can_bring_it_back():
@@ -133,21 +133,21 @@ def test_steps_as_frameworks_print_them():
     output = (
         b"step: 7 loss 1\n iteration       8/  100 |\r{'global_step': 9}\nmax_steps 5\nstep_time 3\nstep 1"
     )
-    assert steps_in(output, USUAL) == [7, 8, 9]
+    assert steps_in(output, DEFAULT_STEP_PATTERN) == [7, 8, 9]
 
 
 @seed(20261225)
 @given(st.binary())
 def test_no_output_hides_a_later_step(junk):
-    assert steps_in(b"step " + junk + b"\nstep 3\n", USUAL)[-1] == 3
+    assert steps_in(b"step " + junk + b"\nstep 3\n", DEFAULT_STEP_PATTERN)[-1] == 3
 
 
 @pytest.mark.parametrize(("others", "trees"), [([], [1]), (["c"], [0, 1])])
 def test_a_broken_node_that_answers_is_no_reason_to_wait_for_its_lease(others, trees):
-    loss = assess(JOB, [A], ["a"], others, broken=["a"])
-    assert (loss.trees, out_of_reach(loss, loss.suspects)) == ([0, 1], trees)
+    loss = assess_loss(JOB, [A], ["a"], others, broken=["a"])
+    assert (loss.trees, unreachable_trees(loss, loss.suspects)) == ([0, 1], trees)
 
 
 @pytest.mark.parametrize(("other", "alone"), [(A, []), (ended(A, 0), []), (ended(A, 137), [B])])
 def test_trees_that_run_on_alone(other, alone):
-    assert orphans(JOB, [other, B, ended(replace(A, node="c", incarnation=0), 1)]) == alone
+    assert orphaned_trees(JOB, [other, B, ended(replace(A, node="c", incarnation=0), 1)]) == alone

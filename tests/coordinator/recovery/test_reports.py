@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from cw_snapshot.coordinator.recovery.reports import RecoverReport, Stopwatch
-from cw_snapshot.coordinator.recovery.step_numbers import USUAL
+from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
+from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 from tests.coordinator.recovery.test_lost_trees import JOB, commit
 
 
@@ -20,6 +20,6 @@ from tests.coordinator.recovery.test_lost_trees import JOB, commit
 )
 def test_work_done_again(monkeypatch, summary, redone):
     monkeypatch.setattr(time, "time", lambda: 1000.0)
-    watch = Stopwatch(RecoverReport("job"), None, USUAL)
+    watch = RecoveryTimer(RecoverReport("job"), None, DEFAULT_STEP_PATTERN)
     watch.time_redone(JOB, replace(commit(1, JOB), created=datetime.fromtimestamp(960, UTC), summary=summary))
     assert watch.report.redone_seconds == redone

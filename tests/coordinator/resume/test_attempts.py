@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.policy.keeping import keep, verdicts
+from cw_snapshot.coordinator.policy.keeping import apply_retention, retention_decisions
 from cw_snapshot.coordinator.resume.attempts import (
     NotResumedError,
     StrictlyNotResumedError,
@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import StateDamagedError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends.directory import DirectoryBackend
-from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad, unmark
+from cw_snapshot.storage.catalog.bad_marks import bad_snapshots, mark_bad, unmark_bad
 from cw_snapshot.storage.catalog.pins import pin, unpin
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
@@ -227,15 +227,18 @@ def test_retention_keeps_the_newest_good_one(repository: Repository, snapshots: 
     mark_bad(repository, SnapshotRef("a", snapshots[0]))
     assert [ref.snapshot for ref in newest_good(repository, "a")] == snapshots[1:]
     one = RetentionPolicy(last=1)
-    assert [v.ref.snapshot for v in verdicts(repository, "a", one) if v.stays] == [snapshots[1], snapshots[0]]
-    assert [ref.snapshot for ref in keep(repository, "a", one)] == [snapshots[2]]
+    assert [v.ref.snapshot for v in retention_decisions(repository, "a", one) if v.stays] == [
+        snapshots[1],
+        snapshots[0],
+    ]
+    assert [ref.snapshot for ref in apply_retention(repository, "a", one)] == [snapshots[2]]
     pin(repository, SnapshotRef("a", snapshots[1]))
     later = datetime(2026, 1, 3, tzinfo=UTC) + timedelta(days=1)
     newest = repository.commit(job="a", incarnation=0, nodes=[], now=later)
-    assert [ref.snapshot for ref in keep(repository, "a", one)] == [snapshots[0]]
+    assert [ref.snapshot for ref in apply_retention(repository, "a", one)] == [snapshots[0]]
     unpin(repository, SnapshotRef("a", snapshots[1]))
-    assert [ref.snapshot for ref in keep(repository, "a", one)] == [snapshots[1]]
+    assert [ref.snapshot for ref in apply_retention(repository, "a", one)] == [snapshots[1]]
     assert not bad_snapshots(repository, "a"), "a mark goes with its snapshot"
     mark_bad(repository, newest.ref)
-    unmark(repository, newest.ref)
+    unmark_bad(repository, newest.ref)
     assert newest_good(repository, "a") == [newest.ref]

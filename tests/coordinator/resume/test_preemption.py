@@ -10,16 +10,16 @@ from datetime import timedelta
 import pytest
 
 from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
-from cw_snapshot.coordinator.records.jobs.local import JobNotRunningError
+from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.resume import preemption as notice_module
-from cw_snapshot.coordinator.resume.preemption import Notice, verdict
+from cw_snapshot.coordinator.resume.preemption import PreemptionNotice, grace_forecast
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, UsageError
 
 
-def notice(told: list[str], grace: str = "60s") -> Notice:
-    return Notice.parse("usr1", grace, told.append)
+def notice(told: list[str], grace: str = "60s") -> PreemptionNotice:
+    return PreemptionNotice.parse("usr1", grace, told.append)
 
 
 def test_a_notice_that_comes() -> None:
@@ -36,7 +36,7 @@ def test_a_notice_that_comes() -> None:
         assert waiting.wait(lambda: True, expected)
     finally:
         signal.signal(signal.SIGUSR1, before)
-    assert told == [verdict(90.0, timedelta(seconds=60))[1]]
+    assert told == [grace_forecast(90.0, timedelta(seconds=60))[1]]
     assert "too late" in told[0]
 
 
@@ -56,11 +56,11 @@ def test_it_waits_for_another_operation() -> None:
             raise BusyError(job="a")
         return "S"
 
-    assert notice(told).insist(take) == "S"
+    assert notice(told).retry_take(take) == "S"
     assert len(told) == 1
     over.clear()
     with pytest.raises(BusyError):
-        notice(told, "0").insist(take)
+        notice(told, "0").retry_take(take)
 
 
 def test_it_tries_again_what_may_help(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,14 +73,14 @@ def test_it_tries_again_what_may_help(monkeypatch: pytest.MonkeyPatch) -> None:
             raise fails.pop()
         return "S"
 
-    assert notice(told).insist(take) == "S"
+    assert notice(told).retry_take(take) == "S"
     assert len(told) == 1
     interruption = TakeAbortedError(cause="x", fix="y")
     interruption.__cause__ = InterruptedBySignalError(name="SIGTERM")
     for error in (interruption, JobEndedError(cause="x"), JobNotRunningError(job="a", state="ended")):
         fails = [error]
         with pytest.raises(type(error)):
-            notice(told).insist(take)
+            notice(told).retry_take(take)
 
 
 def test_jobs_grow(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,4 +94,4 @@ def test_jobs_grow(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_is_none() -> None:
     for name, grace in (("KILL", "1s"), ("USR3", "1s"), ("USR1", "soon")):
         with pytest.raises(UsageError):
-            Notice.parse(name, grace, print)
+            PreemptionNotice.parse(name, grace, print)

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.resume import supervised
-from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
+from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
 from cw_snapshot.coordinator.settings import Settings
 
 
@@ -28,7 +28,7 @@ def test_it_is_saved_with_its_gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     JobRecords(tmp_path).cluster.save(ClusterJob("llama", 0, ["n1", "n2"], ["train"], ""))
     request = StartRequest("llama", ["train"], {}, gpu=gpu)
     nothing: Any = None
-    job = OnNodes(
+    job = SupervisedClusterJob(
         request, nothing, Settings(tmp_path), nothing, nothing, ["n1", "n2"], print, started_again=False
     )
     assert job.save() == "S"

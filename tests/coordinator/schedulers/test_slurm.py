@@ -68,7 +68,7 @@ def test_own_nodes_come_first_and_are_kept(tmp_path, changes):
     assert ours.spares(1, idle="fc") == ["c"]
     ours.leave("b", None)
     assert not changes
-    ours.give_back(ours.spares(2, idle="cefgh"))
+    ours.release(ours.spares(2, idle="cefgh"))
     ours.leave("a", "the batch host")
     ours.leave("b", "fan")
     assert changes == ["not abcdgh", "drop f", "drain a", "drain b", "drop b"]

@@ -14,7 +14,7 @@ import pytest
 
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import Agent
-from cw_snapshot.coordinator.protocol.tls import Identity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.settings import Settings
@@ -33,7 +33,7 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
     begun, over = threading.Semaphore(0), threading.Event()
 
     class Stopping(Agent):
-        def start_beside(self, address: str) -> None:
+        def start_services(self, address: str) -> None:
             pass
 
         def end(self, request: wire.EndRequest) -> wire.JobFacts:
@@ -45,9 +45,9 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
     monkeypatch.setattr(calls, "EACH", EACH)
     monkeypatch.setattr(calls, "TOTAL", 2 * EACH)
     monkeypatch.setattr(server, "recover_dead_operations", list)
-    certificates.make("test", {"n1": "127.0.0.1"}, tmp_path)
+    certificates.write_certificates("test", {"n1": "127.0.0.1"}, tmp_path)
     node, lead = (
-        Identity(tmp_path / "ca.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
+        TlsIdentity(tmp_path / "ca.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key")
         for name in ("n1", "coordinator")
     )
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -85,7 +85,7 @@ def test_stops_with_a_long_grace_do_not_silence_a_node(
 def test_leases_get_through(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "EACH", 1)
     counted = calls.CallLimiter()
-    with counted.answering("cache", POD), counted.answering("lease", POD), counted.answering("operate", POD):
-        refused = counted.answering("log", POD)
+    with counted.counting("cache", POD), counted.counting("lease", POD), counted.counting("operate", POD):
+        refused = counted.counting("log", POD)
         with pytest.raises(LimitError, match="other calls"), refused:
             pass

@@ -16,7 +16,7 @@ import pytest
 
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.shares import connections
-from cw_snapshot.coordinator.shares.slots import Limit
+from cw_snapshot.coordinator.shares.slots import SlotLimit
 from cw_snapshot.coordinator.standby.service import LIMITS
 from tests.engine import eventually
 
@@ -38,9 +38,9 @@ def connect(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Connect]
     monkeypatch.setattr(connections, "OPENING", replace(connections.OPENING, each=1, total=1))
     monkeypatch.setattr(connections, "QUEUED", replace(connections.QUEUED, each=2, total=2))
     kinds = {kind: replace(limit, each=2, total=2) for kind, limit in LIMITS.kinds.items()}
-    limits = replace(LIMITS, kinds=kinds, container=Limit("connections of a container", 4))
+    limits = replace(LIMITS, kinds=kinds, container=SlotLimit("connections of a container", 4))
     uids: list[int] = []
-    served = connections.Connections(
+    served = connections.ConnectionServer(
         [sys.executable, "-ISc", PROCESS], {}, limits, lambda _: (os.getpid(), uids.pop(0), 0)
     )
     listener = local_socket._listen(lasting / "s")

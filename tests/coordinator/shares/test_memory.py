@@ -15,7 +15,7 @@ import pytest
 from cw_snapshot.coordinator.node.operations.upload import tree_writer
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares import writer as sharing
-from cw_snapshot.coordinator.shares.memory import Claim, MemoryShare, allowance
+from cw_snapshot.coordinator.shares.memory import MemoryClaim, MemoryShare, allowance
 from cw_snapshot.snapshot import work_folder
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -28,12 +28,12 @@ MACHINE, MIB = {"machine": 1200}, 1 << 20
 
 
 def test_owners_share_evenly_however_many_takes_they_have() -> None:
-    bobs = [Claim("bob", MACHINE, 0)] * 15
+    bobs = [MemoryClaim("bob", MACHINE, 0)] * 15
     assert allowance("alice", MACHINE, []) == 1200
     assert (allowance("alice", MACHINE, bobs), allowance("bob", MACHINE, bobs[1:])) == (600, 80)
-    assert allowance("alice", MACHINE, [Claim("bob", MACHINE, 1000)]) == 200, "until he has freed it"
-    assert allowance("alice", MACHINE, [Claim("bob", {"machine": 800}, 0)]) == 400
-    assert allowance("alice", MACHINE | {"pod": 100}, [Claim("bob", MACHINE, 600)]) == 100
+    assert allowance("alice", MACHINE, [MemoryClaim("bob", MACHINE, 1000)]) == 200, "until he has freed it"
+    assert allowance("alice", MACHINE, [MemoryClaim("bob", {"machine": 800}, 0)]) == 400
+    assert allowance("alice", MACHINE | {"pod": 100}, [MemoryClaim("bob", MACHINE, 600)]) == 100
 
 
 def test_a_killed_take_gives_its_share_back(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_a_killed_take_gives_its_share_back(tmp_path: Path) -> None:
 
 @pytest.fixture
 def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
-    monkeypatch.setattr(work_folder, "our_home", lambda: tmp_path)
+    monkeypatch.setattr(work_folder, "private_base_folder", lambda: tmp_path)
     monkeypatch.setattr(sharing, "RENEW_SECONDS", 0.01)
     return Repository.init(open_backend(tmp_path / "repository", create=True))
 
@@ -88,7 +88,7 @@ def test_a_writer_whose_store_hangs_holds_up_no_other(
 
     def store(into: Repository, owner: str, size: int) -> int:
         broker = LocalBroker(into.load_index())
-        with sharing.SharingWriter(into, broker, threads=1, memory=budget, sizes=sizes) as writer:
+        with sharing.MemorySharingWriter(into, broker, threads=1, memory=budget, sizes=sizes) as writer:
             writer.share(owner, {"machine": budget})
             writer.add_stream("file", BytesSource(os.urandom(size)), "lane", size)
             writer.finish({})

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.shares.slots import Limit, RateLimiter, Slots
+from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.errors import LimitError
 
 
 def test_no_number_of_others_keeps_out_an_owner_who_has_none() -> None:
-    slots, limit = Slots(), Limit("things", 2, 3)
-    slots.take(limit, "a")
-    slots.take(limit, "a")
+    slots, limit = SlotCounter(), SlotLimit("things", 2, 3)
+    slots.acquire(limit, "a")
+    slots.acquire(limit, "a")
     with pytest.raises(LimitError, match="things: 3, where 2 "):
-        slots.take(limit, "a")
+        slots.acquire(limit, "a")
     for owner in map(str, range(100)):
-        slots.take(limit, owner)
+        slots.acquire(limit, owner)
     with pytest.raises(LimitError, match="103 of all owners together, 2 of them yours, where 3 "):
-        slots.take(limit, "7")
+        slots.acquire(limit, "7")
     for owner in map(str, range(100)):
-        slots.give_back(limit, owner)
-    slots.give_back(limit, "a")
-    slots.take(limit, "a")
+        slots.release(limit, owner)
+    slots.release(limit, "a")
+    slots.acquire(limit, "a")
 
 
 def test_a_rate_allows_a_minutes_requests_at_once_and_then_its_pace() -> None:

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from cw_snapshot.coordinator.standby import on_notice, peers
-from cw_snapshot.coordinator.standby.request import MESSAGE, parse
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.errors import LimitError
 from cw_snapshot.snapshot.native import program
 from tests.engine import eventually
@@ -43,13 +43,13 @@ def standby(notice, *command):
 
 def asked(agent, kind):
     connection, _ = agent.accept()
-    assert parse(connection.recv(MESSAGE), {}).kind == kind
+    assert parse(connection.recv(MAX_MESSAGE_BYTES), {}).kind == kind
     return connection
 
 
 def start(connection):
     connection.send(b"fork")
-    connection.recv(MESSAGE)
+    connection.recv(MAX_MESSAGE_BYTES)
     connection.send(b"go")
 
 
@@ -106,7 +106,9 @@ def test_a_notice_is_sent_until_the_agent_has_dealt_with_it(agent):
         with asked(agent, "notice") as connection:
             connection.send(b"refused 1")
         with agent.accept()[0] as connection:
-            assert parse(connection.recv(MESSAGE), {}).number >= 1, "seconds of the grace that are gone"
+            assert parse(connection.recv(MAX_MESSAGE_BYTES), {}).number >= 1, (
+                "seconds of the grace that are gone"
+            )
             connection.send(b"done")
         asked(agent, "ended").close()
         assert process.wait() == 128 + signal.SIGTERM
@@ -132,11 +134,11 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
             raise full
         return answer
 
-    monkeypatch.setattr(peers, "pass_notice", ask)
+    monkeypatch.setattr(peers, "forward_notice", ask)
     monkeypatch.setattr(on_notice, "_take", ask)
     monkeypatch.setattr(on_notice, "_runs", lambda _: bool(answers))
     monkeypatch.setattr(on_notice, "send", lambda _, word: sent.append(word))
     monkeypatch.setattr(time, "sleep", lambda _: None)
     request = SimpleNamespace(tree=tree, grace=timedelta(hours=1), number=0)
-    on_notice.save(SimpleNamespace(request=request, tell=print, connection=None))
+    on_notice.handle_notice(SimpleNamespace(request=request, log=print, connection=None))
     assert (answers, sent) == ([], ["done"])

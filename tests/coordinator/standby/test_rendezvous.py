@@ -2,13 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, Target
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
 
 def standby(tree, trees=2, owner="uid:1"):
-    return Standby("job", tree, trees, "n1", Target(Placeholder(1, 1), owner, None))
+    return Standby("job", tree, trees, "n1", TargetContainer(Placeholder(1, 1), owner, None))
 
 
 def test_strangers_do_not_disturb():

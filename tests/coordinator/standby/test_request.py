@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.standby.request import MESSAGE, parse
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.native import program
 
@@ -21,9 +21,11 @@ def test_what_the_program_sends_is_understood(tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
         agent.bind("s")
         agent.listen()
-        standby = subprocess.Popen([program("cw-standby"), *options, "train", "--nnodes=9", "x" * MESSAGE])
+        standby = subprocess.Popen(
+            [program("cw-standby"), *options, "train", "--nnodes=9", "x" * MAX_MESSAGE_BYTES]
+        )
         with agent.accept()[0] as connection:
-            request = parse(connection.recv(MESSAGE), {"SLURM_NODEID": "3"})
+            request = parse(connection.recv(MAX_MESSAGE_BYTES), {"SLURM_NODEID": "3"})
             connection.send(b"refused 9")
     assert standby.wait() == 9
     assert (request.kind, request.job, request.tree, request.trees) == ("begin", "a", 3, 4)

@@ -12,13 +12,14 @@ import pytest
 
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, NodesMayRunJobError, refuse_if_running
+from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.resume.supervised_cluster import OnNodes
+from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
@@ -36,7 +37,9 @@ def test_only_a_lasting_lack_of_any_sign_counts_as_death() -> None:
     }
 
     def doubted(now: float, **changed: ProbeResult) -> list[str]:
-        return [line.partition(":")[0] for line in silence.doubts(signs | changed, ["host", "gone"], now)]
+        return [
+            line.partition(":")[0] for line in silence.reasons_to_wait(signs | changed, ["host", "gone"], now)
+        ]
 
     assert doubted(0) == doubted(14) == list(signs)
     assert doubted(15) == doubted(9999) == ["slow", "host"]
@@ -54,7 +57,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         cluster, settings = Cluster.load(file), Settings(lasting / "n2", cluster=file)
         records = JobRecords(settings.state_dir)
         caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records)
-        requeued = OnNodes(StartRequest("job", ["x"], {}), None, settings, None, cluster, ["n2"], print, True)
+        requeued = SupervisedClusterJob(
+            StartRequest("job", ["x"], {}), None, settings, None, cluster, ["n2"], print, True
+        )
         for name in ("_LAST_WORD", "CALL"):
             short.setattr(jobs, name, timedelta(seconds=0.2))
         short.setattr(deadlines, "SLOW_NODE", timedelta())
@@ -63,7 +68,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         os.waitid(os.P_PID, agent.pid, os.WSTOPPED)
         for ask in (
             lambda: refuse_if_running("job", [], cluster),
-            lambda: peers.look_around(caller, SilentNodes(0)),
+            lambda: peers.find_remote_standbys(caller, SilentNodes(0)),
             requeued.refuse_if_running,
         ):
             with pytest.raises(NodesMayRunJobError, match="n1: it is up, and its agent is slow"):
@@ -76,7 +81,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         # It answers, but too late for the first question.
         short.undo()
         probe = jobs.probe
-        short.setattr(jobs, "_LAST_WORD", timedelta(seconds=0.2))
+        short.setattr(jobs, "_OPTIONAL_NODE_TIMEOUT", timedelta(seconds=0.2))
         short.setattr(jobs, "probe", lambda at: os.kill(agent.pid, signal.SIGCONT) or probe(at))
         with pytest.raises(ClusterJobRunsError):
             refuse_if_running("job", [], cluster)
@@ -84,10 +89,10 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         agent.kill()
         agent.wait()
         short.setattr(peers, "open_repository", lambda _: SimpleNamespace(list_snapshots=lambda _: []))
-        assert peers.look_around(caller, SilentNodes(0)) == ([], ["n1"])
+        assert peers.find_remote_standbys(caller, SilentNodes(0)) == ([], ["n1"])
         records.cluster.save(on_nodes("job"))
         with pytest.raises(NodesMayRunJobError, match="n1: it is up without an agent"):
-            peers.look_around(caller, SilentNodes(0))
+            peers.find_remote_standbys(caller, SilentNodes(0))
         (marks := settings.state_dir / "node-states").mkdir()
         (marks / "n1.fenced").touch()
-        assert peers.look_around(caller, SilentNodes(999)) == ([], ["n1"])
+        assert peers.find_remote_standbys(caller, SilentNodes(999)) == ([], ["n1"])

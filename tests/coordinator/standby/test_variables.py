@@ -7,11 +7,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, Target
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.standby import on_begin
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 
-NEWER = asdict(Standby("job", 0, 2, "n1", Target(Placeholder(1, 1), "", None), connects_early=True))
+NEWER = asdict(Standby("job", 0, 2, "n1", TargetContainer(Placeholder(1, 1), "", None), connects_early=True))
 OLDER = {name: value for name, value in NEWER.items() if name != "connects_early"}
 
 
@@ -23,11 +23,11 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)
     monkeypatch.setattr(on_begin, "resume", lambda *_: MagicMock(snapshot="", failed=False))
-    monkeypatch.setattr(on_begin, "_answer", lambda *_, **told: word.update(told))
+    monkeypatch.setattr(on_begin, "_send_decision", lambda *_, **told: word.update(told))
     monkeypatch.setattr(
         on_begin, "_start", lambda *_, **how: variables.append(on_begin._variables(caller, **how))
     )
     on_begin._resume_or_start(caller, [Standby.from_json(NEWER), Standby.from_json(second)], [])
-    caller.standbys.take_answer.return_value = word
-    on_begin._follow(caller, 0)
+    caller.standbys.pop_answer.return_value = word
+    on_begin._wait_for_decision(caller, 0)
     assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.cost.collapse import LEAST_PAGES, Candidate, collapse, populated_ranges
+from cw_snapshot.snapshot.cost.collapse import LEAST_PAGES, CollapseCandidate, collapse, populated_ranges
 
 HUGE = 2 << 20
 PAGE = 4096
@@ -40,7 +40,7 @@ def test_growth_is_bounded(pages: set[int]) -> None:
     assert 512 * len(chosen) - had <= had / 3
 
 
-CANDIDATES = [Candidate(US, n * HUGE, 412) for n in range(4)]
+CANDIDATES = [CollapseCandidate(US, n * HUGE, 412) for n in range(4)]
 GROWTH = CANDIDATES[0].growth_bytes
 
 
@@ -73,7 +73,7 @@ def test_it_ends_early(headroom: int, limit: timedelta, error: int, collapsed: i
 
 
 def test_a_process_that_has_ended() -> None:
-    gone = Candidate(1 << 22, 0, 512)  # above pid_max
+    gone = CollapseCandidate(1 << 22, 0, 512)  # above pid_max
     asked: list[int] = []
 
     def one(pidfd: int, start: int) -> int:

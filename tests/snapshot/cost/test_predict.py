@@ -9,18 +9,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.cost.predict import (
+    Calibration,
     ForkSize,
-    JobFacts,
-    Pace,
+    MeasuredRates,
     PauseParts,
-    Rates,
+    TreeSize,
     parallel,
     pause_parts,
     predict,
 )
 
 GIB = 1 << 30
-RATES = Rates(100e6, "test")
+RATES = MeasuredRates(100e6, "test")
 COUNTS = st.integers(0, 10_000)
 BYTES = st.integers(0, 64 * GIB)
 FORKS = st.builds(
@@ -30,14 +30,14 @@ FORKS = st.builds(
     pinned_bytes=BYTES,
 )
 PACES = st.builds(
-    Pace,
+    Calibration,
     page_seconds=st.floats(1e-9, 1e-6),
     byte_seconds=st.floats(1e-11, 1e-8),
     look_seconds=st.floats(1e-7, 1e-3),
     cores=st.integers(1, 256),
 )
 FACTS = st.builds(
-    JobFacts,
+    TreeSize,
     processes=st.integers(1, 300),
     threads=COUNTS,
     descriptors=COUNTS,
@@ -59,7 +59,7 @@ COSTS = (
     "carried_bytes",
     "reserved_bytes",
 )
-FEW = JobFacts(1, 1, 5, 0, 60, (ForkSize(4096, 0),), 16 << 20, 0, 0)
+FEW = TreeSize(1, 1, 5, 0, 60, (ForkSize(4096, 0),), 16 << 20, 0, 0)
 
 
 def close(value: float) -> object:
@@ -67,7 +67,7 @@ def close(value: float) -> object:
 
 
 @given(FACTS, PACES, st.sampled_from(COSTS), st.integers(1, 1 << 40))
-def test_more_costs_no_less(facts: JobFacts, pace: Pace, name: str, more: int) -> None:
+def test_more_costs_no_less(facts: TreeSize, pace: Calibration, name: str, more: int) -> None:
     bigger = replace(facts, **{name: getattr(facts, name) + more})
     before, after = predict(facts, pace, RATES), predict(bigger, pace, RATES)
     assert after.pause_seconds >= before.pause_seconds
@@ -77,14 +77,14 @@ def test_more_costs_no_less(facts: JobFacts, pace: Pace, name: str, more: int) -
 
 
 @given(FACTS, PACES, FORKS, st.integers(1, 100))
-def test_a_process_more(facts: JobFacts, pace: Pace, fork: ForkSize, threads: int) -> None:
+def test_a_process_more(facts: TreeSize, pace: Calibration, fork: ForkSize, threads: int) -> None:
     forks = (*facts.forks, fork)
     bigger = replace(facts, processes=facts.processes + 1, threads=facts.threads + threads, forks=forks)
     assert pause_parts(bigger, pace).total > pause_parts(facts, pace).total
 
 
 @given(FACTS, PACES, st.data())
-def test_more_memory_in_one_process(facts: JobFacts, pace: Pace, data: st.DataObject) -> None:
+def test_more_memory_in_one_process(facts: TreeSize, pace: Calibration, data: st.DataObject) -> None:
     index = data.draw(st.integers(0, len(facts.forks) - 1))
     name = data.draw(st.sampled_from(["small_pages", "huge_pages", "pinned_bytes"]))
     fork = facts.forks[index]
@@ -95,7 +95,7 @@ def test_more_memory_in_one_process(facts: JobFacts, pace: Pace, data: st.DataOb
 
 
 @given(FACTS, PACES)
-def test_the_parts_are_the_pause(facts: JobFacts, pace: Pace) -> None:
+def test_the_parts_are_the_pause(facts: TreeSize, pace: Calibration) -> None:
     prediction = predict(facts, pace, RATES)
     told = prediction.to_json()
     assert sum(told["pause_parts_seconds"].values()) == pytest.approx(told["pause_seconds"], abs=1e-3)
@@ -103,7 +103,7 @@ def test_the_parts_are_the_pause(facts: JobFacts, pace: Pace) -> None:
 
 
 @given(FACTS, PACES, st.floats(1.0, 10.0))
-def test_a_slower_machine_takes_longer(facts: JobFacts, pace: Pace, factor: float) -> None:
+def test_a_slower_machine_takes_longer(facts: TreeSize, pace: Calibration, factor: float) -> None:
     slower = replace(
         pace,
         page_seconds=factor * pace.page_seconds,
@@ -114,7 +114,9 @@ def test_a_slower_machine_takes_longer(facts: JobFacts, pace: Pace, factor: floa
 
 
 @given(FACTS, PACES, st.floats(0, 1))
-def test_a_job_that_computes_leaves_nothing_in_the_caches(facts: JobFacts, pace: Pace, busy: float) -> None:
+def test_a_job_that_computes_leaves_nothing_in_the_caches(
+    facts: TreeSize, pace: Calibration, busy: float
+) -> None:
     idle, working = pause_parts(facts, pace), pause_parts(replace(facts, busy=busy), pace)
     assert idle.total <= working.total <= 2 * idle.total
     assert working.shared == idle.shared, "copying is bound by memory"
@@ -132,32 +134,32 @@ def test_forks_side_by_side(costs: list[float], cores: int) -> None:
 def test_processes_share_the_cores() -> None:
     one = ForkSize(1 << 18, 0)
     four = replace(FEW, forks=(one,) * 4)
-    alone = pause_parts(replace(FEW, forks=(one,)), Pace()).page_tables
-    assert pause_parts(four, Pace(cores=1)).page_tables == close(4 * alone)
-    assert pause_parts(four, Pace(cores=2)).page_tables == close(2 * alone)
-    assert pause_parts(four, Pace(cores=64)).page_tables == close(alone)
+    alone = pause_parts(replace(FEW, forks=(one,)), Calibration()).page_tables
+    assert pause_parts(four, Calibration(cores=1)).page_tables == close(4 * alone)
+    assert pause_parts(four, Calibration(cores=2)).page_tables == close(2 * alone)
+    assert pause_parts(four, Calibration(cores=64)).page_tables == close(alone)
 
 
 def test_huge_pages_are_nearly_free() -> None:
     small = replace(FEW, forks=(ForkSize(1 << 18, 0),))
     huge = replace(FEW, forks=(ForkSize(0, 1 << 9),))
-    assert pause_parts(huge, Pace()).huge_pages < pause_parts(small, Pace()).page_tables / 20
+    assert pause_parts(huge, Calibration()).huge_pages < pause_parts(small, Calibration()).page_tables / 20
     assert small.forks[0].collapsed(512, 1 << 18) == huge.forks[0]
 
 
 def test_pinned_memory_is_copied() -> None:
     pinned = replace(FEW, forks=(ForkSize(1 << 18, 0, pinned_bytes=GIB),))
-    assert pause_parts(pinned, Pace()).pinned > 0.3
-    assert pause_parts(pinned, Pace()).pinned > 10 * pause_parts(pinned, Pace()).page_tables
+    assert pause_parts(pinned, Calibration()).pinned > 0.3
+    assert pause_parts(pinned, Calibration()).pinned > 10 * pause_parts(pinned, Calibration()).page_tables
 
 
 def test_what_history_says() -> None:
-    plain = predict(FEW, Pace(), RATES)
-    told = predict(FEW, Pace(), replace(RATES, pause_factor=1.5, stored_share=0.25))
+    plain = predict(FEW, Calibration(), RATES)
+    told = predict(FEW, Calibration(), replace(RATES, pause_factor=1.5, stored_share=0.25))
     assert told.pause_seconds == close(1.5 * plain.pause_seconds)
     assert (plain.stored_bytes, told.stored_bytes) == (None, FEW.private_bytes // 4)
     assert told.stored_most_bytes == told.read_bytes
-    late = predict(FEW, Pace(), RATES, spent_seconds=3.0)
+    late = predict(FEW, Calibration(), RATES, spent_seconds=3.0)
     assert late.durable_seconds == close(plain.durable_seconds + 3.0)
     assert late.pause_seconds == plain.pause_seconds
 
@@ -165,7 +167,7 @@ def test_what_history_says() -> None:
 def test_gpu_memory_goes_to_the_host_and_back() -> None:
     """At its own rate, and it is stored with the rest."""
     rates = replace(RATES, pause_factor=2.0, gpu_seconds_per_byte=1e-9)
-    without, having = (predict(replace(FEW, gpu_bytes=size), Pace(), rates) for size in (0, 10**10))
+    without, having = (predict(replace(FEW, gpu_bytes=size), Calibration(), rates) for size in (0, 10**10))
     assert having.parts.gpus == pytest.approx(10)
     assert having.pause_seconds == pytest.approx(without.pause_seconds + 10)
     assert having.durable_seconds == pytest.approx(without.durable_seconds + 10 + 10**10 / 100e6)

@@ -25,7 +25,7 @@ def test_giving_up_fails(tmp_path: Path, dies: bool) -> None:
         if dies:
             theirs.close()
         with socket.socket(socket.AF_UNIX) as hold, pytest.raises(CriuDiedError) as caught:
-            DumpSession(session, hold).give_up(SHORT, lambda: None)
+            DumpSession(session, hold).abort(SHORT, lambda: None)
         assert caught.value.exit_code == 10
         assert session.died
         assert process.wait(10) == -9
@@ -50,5 +50,5 @@ def test_giving_up_before_criu_asks(tmp_path: Path, unread: bool) -> None:
         theirs.send(messages.criu_resp(type=messages.DUMP, success=False).SerializeToString())
         theirs.close()
         session = CriuSession(ours, what="dump the job", log=tmp_path / "log")
-        session.give_up(timedelta(seconds=10))
+        session.abort(timedelta(seconds=10))
         assert not session.died

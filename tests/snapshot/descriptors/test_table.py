@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.descriptors import image_findings, node_findings, table
-from cw_snapshot.snapshot.descriptors.locks import Lock
+from cw_snapshot.snapshot.descriptors.locks import JobFileLock
 from cw_snapshot.snapshot.descriptors.needs import NodeNeeds
-from cw_snapshot.snapshot.descriptors.table import Seen, Type
+from cw_snapshot.snapshot.descriptors.table import DescriptorInfo, DescriptorType
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 PROJECT = Path(__file__).parents[3]
 
 
-def line(row: Type) -> str:
+def line(row: DescriptorType) -> str:
     if row.refusal:
         return f"| {row.name} | `{row.refusal.code}` | {'yes' if row.forcible else 'no'} |"
     return f"| {row.name} | {row.need} | {', '.join(f'`{check}`' for check in row.checks)} |"
@@ -41,29 +41,32 @@ def test_every_type_of_criu_has_a_row() -> None:
 @pytest.mark.parametrize(
     ("seen", "row"),
     [
-        (Seen("/data/loop", stat.S_IFBLK, os.makedev(7, 0)), table.OTHER_DEVICE),
-        (Seen("/dev/mem", stat.S_IFCHR, os.makedev(1, 1)), table.OTHER_DEVICE),
-        (Seen("/dev/shm/x (deleted)", stat.S_IFREG), table.DELETED),
-        (Seen("/dev/infiniband/uverbs0", stat.S_IFCHR), table.RDMA),
-        (Seen("/secretmem (deleted)", stat.S_IFREG, file_system=0x5345434D), table.UNKNOWN),
-        (Seen("/run/netns/a", stat.S_IFREG, file_system=table.NSFS, outside=True), table.OTHER_NAMESPACE),
-        (Seen("/anon_inode:[io_uring]"), table.IO_URING),
-        (Seen("/fuse/hidden"), table.FILE),
-        (Seen("socket:[1]", protocol="UDPLITEv6"), table.UDP),
-        (Seen("socket:[1]", protocol="SCTP"), table.UNKNOWN),
-        (Seen("anon_inode:[of a later kernel]"), table.UNKNOWN),
-        (Seen("[of a later kernel]"), table.UNKNOWN),
+        (DescriptorInfo("/data/loop", stat.S_IFBLK, os.makedev(7, 0)), table.OTHER_DEVICE),
+        (DescriptorInfo("/dev/mem", stat.S_IFCHR, os.makedev(1, 1)), table.OTHER_DEVICE),
+        (DescriptorInfo("/dev/shm/x (deleted)", stat.S_IFREG), table.DELETED),
+        (DescriptorInfo("/dev/infiniband/uverbs0", stat.S_IFCHR), table.RDMA),
+        (DescriptorInfo("/secretmem (deleted)", stat.S_IFREG, file_system=0x5345434D), table.UNKNOWN),
+        (
+            DescriptorInfo("/run/netns/a", stat.S_IFREG, file_system=table.NSFS, outside=True),
+            table.OTHER_NAMESPACE,
+        ),
+        (DescriptorInfo("/anon_inode:[io_uring]"), table.IO_URING),
+        (DescriptorInfo("/fuse/hidden"), table.FILE),
+        (DescriptorInfo("socket:[1]", protocol="UDPLITEv6"), table.UDP),
+        (DescriptorInfo("socket:[1]", protocol="SCTP"), table.UNKNOWN),
+        (DescriptorInfo("anon_inode:[of a later kernel]"), table.UNKNOWN),
+        (DescriptorInfo("[of a later kernel]"), table.UNKNOWN),
     ],
 )
-def test_rows(seen: Seen, row: Type) -> None:
+def test_rows(seen: DescriptorInfo, row: DescriptorType) -> None:
     assert table.classify(seen) is row
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.text(), st.integers(0, 0xFFFF))
 def test_any_name_has_a_row(name: str, mode: int) -> None:
-    assert table.classify(Seen(name, mode)) in table.TABLE
-    assert not Lock("/a", "flock", write=True).conflicts(name)
+    assert table.classify(DescriptorInfo(name, mode)) in table.TABLE
+    assert not JobFileLock("/a", "flock", write=True).conflicts(name)
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)

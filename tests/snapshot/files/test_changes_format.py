@@ -11,30 +11,30 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.files.container.areas import Areas
+from cw_snapshot.snapshot.files.container.areas import WritableAreas
 from cw_snapshot.snapshot.files.container.changes_format import (
+    ChangeEntry,
     ChangesUnreadableError,
-    Entry,
-    Type,
+    ChangeType,
     decode,
     encode,
     streams_of,
 )
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 GOLDEN = Path(__file__).with_name("changes-1.jsonl").read_bytes()
 AREAS = ["/", "/dev/shm"]
 SUMMARY = {"version": 1, "areas": AREAS, "held": ["/out/b"], "entries": 8, "bytes": 8192, "origin": ""}
 FOUND = [
-    (Entry("/dev/shm/queue", Type.FIFO, 0o600), None),
-    (Entry("/etc", Type.FOLDER, 0o755, mtime_ns=1700000000000000001), None),
-    (Entry("/etc/issue", Type.DELETED), None),
-    (Entry("/out", Type.OPAQUE, 0o2770, 1000, 100), None),
-    (Entry("/out/\udcff\n", Type.FILE, 0o644, size=8195), CarriedBytes([(8192, b"end")], 8195)),
-    (Entry("/out/b", Type.FILE, 0o400, mtime_ns=-5, size=2), CarriedBytes([(0, b"hi")], 2)),
-    (Entry("/out/last", Type.SYMLINK, 0o777, target="../b"), None),
-    (Entry("/out/a", Type.HARDLINK, target="/out/b"), None),
+    (ChangeEntry("/dev/shm/queue", ChangeType.FIFO, 0o600), None),
+    (ChangeEntry("/etc", ChangeType.FOLDER, 0o755, mtime_ns=1700000000000000001), None),
+    (ChangeEntry("/etc/issue", ChangeType.DELETED), None),
+    (ChangeEntry("/out", ChangeType.OPAQUE, 0o2770, 1000, 100), None),
+    (ChangeEntry("/out/\udcff\n", ChangeType.FILE, 0o644, size=8195), FileContents([(8192, b"end")], 8195)),
+    (ChangeEntry("/out/b", ChangeType.FILE, 0o400, mtime_ns=-5, size=2), FileContents([(0, b"hi")], 2)),
+    (ChangeEntry("/out/last", ChangeType.SYMLINK, 0o777, target="../b"), None),
+    (ChangeEntry("/out/a", ChangeType.HARDLINK, target="/out/b"), None),
 ]
 VALUES = st.recursive(st.none() | st.integers() | st.floats() | st.text("/.a\0"), st.lists, max_leaves=4)
 
@@ -73,7 +73,12 @@ def test_bad_entries_are_refused(change: dict) -> None:
 
 
 @settings(derandomize=True, deadline=None, max_examples=150)
-@given(st.sampled_from([f.name for f in fields(Entry)]), st.sampled_from(list(SUMMARY)), VALUES, st.binary())
+@given(
+    st.sampled_from([f.name for f in fields(ChangeEntry)]),
+    st.sampled_from(list(SUMMARY)),
+    VALUES,
+    st.binary(),
+)
 def test_any_input_is_read_or_refused(field: str, key: str, value: object, noise: bytes) -> None:
     for text in (json.dumps({"path": "/x", "type": "file", field: value}).encode(), noise):
         with suppress(ChangesUnreadableError):
@@ -105,10 +110,10 @@ EMPTY_DIR = "/var/lib/kubelet/pods/u/volumes/kubernetes.io~empty-dir/v"
 )
 def test_which_mounts_are_carried(mount: str, on_host: str, carried: list[str], left_out: list[str]) -> None:
     host = parse_mounts(f"2 1 0:9 / {on_host} rw - any x rw\n".encode()) if on_host else []
-    areas = Areas(parse_mounts(f"5 4 0:9 {mount} x rw\n".encode()), host, overlay=False)
+    areas = WritableAreas(parse_mounts(f"5 4 0:9 {mount} x rw\n".encode()), host, overlay=False)
     assert (areas.carried, areas.left_out) == (carried, left_out)
 
 
 def test_nothing_is_left_behind_on_a_read_only_overlay() -> None:
     apptainers = parse_mounts(b"5 4 0:9 / / rw,nodev unbindable - overlay overlay ro,lowerdir=/a:/b\n")
-    assert not Areas(apptainers, [], overlay=False).left_out
+    assert not WritableAreas(apptainers, [], overlay=False).left_out

@@ -14,28 +14,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
-from cw_snapshot.snapshot.files.container.standby_libraries import RestoredLibraries, carried_builds
+from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries, stored_builds
 from cw_snapshot.snapshot.files.library_builds import (
-    MOST_BUILDS,
-    MOST_BYTES,
-    Builds,
+    MAX_BUILD_BYTES,
+    MAX_BUILDS_PER_OWNER,
+    LibraryBuilds,
     TooManyBuildsError,
-    name_of,
+    build_name,
 )
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 LIBRARY = "libcwnccl.so"
-GOOD = {"folder": "/cws", "name": name_of({LIBRARY: b"good"}), "sizes": {LIBRARY: 4}}
+GOOD = {"folder": "/cws", "name": build_name({LIBRARY: b"good"}), "sizes": {LIBRARY: 4}}
 
 
-def offered(folder: Path, content: bytes = b"ours") -> Builds:
+def offered(folder: Path, content: bytes = b"ours") -> LibraryBuilds:
     for name in ("state", "cws", "native"):
         (folder / name).mkdir(exist_ok=True)
     (folder / "native" / LIBRARY).write_bytes(content)
-    Builds.offer(folder / "state", folder / "cws", folder / "native")
-    return Builds.seen_at(folder / "state", folder / "cws", ContainerRoot(os.getpid()))
+    LibraryBuilds.publish(folder / "state", folder / "cws", folder / "native")
+    return LibraryBuilds.mounted_at(folder / "state", folder / "cws", ContainerRoot(os.getpid()))
 
 
 def contents(folder: Path) -> set[bytes]:
@@ -52,7 +52,7 @@ def test_only_a_builds_own_content_gets_its_name(tmp_path: Path, stream: bytes) 
         (sink := FileSink(fd, len(stream))).write([(0, stream)])
         sink.close()
 
-    libraries = RestoredLibraries(metadata, records, ContainerRoot(os.getpid()), tmp_path / "state")
+    libraries = RestoredStandbyLibraries(metadata, records, ContainerRoot(os.getpid()), tmp_path / "state")
     if stream == b"good":
         libraries.supply(pour)
         assert Path(libraries.moved[records[0].path]).read_bytes() == b"good"
@@ -64,17 +64,19 @@ def test_only_a_builds_own_content_gets_its_name(tmp_path: Path, stream: bytes) 
 
 def test_a_folder_that_no_agent_offers_is_not_written(tmp_path: Path) -> None:
     offered(tmp_path)
-    assert Builds.seen_at(tmp_path / "state", tmp_path / "native", ContainerRoot(os.getpid())) is None
+    assert (
+        LibraryBuilds.mounted_at(tmp_path / "state", tmp_path / "native", ContainerRoot(os.getpid())) is None
+    )
 
 
 def test_an_owner_has_a_share_while_their_containers_live(tmp_path: Path) -> None:
     builds = offered(tmp_path)
 
     def add(text: str, pid: int, owner: str) -> bool:
-        return builds.claim(name_of(files := {LIBRARY: text.encode()}), pid, owner, files)
+        return builds.claim(build_name(files := {LIBRARY: text.encode()}), pid, owner, files)
 
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as container:
-        assert all(add(str(n), container.pid, "uid:1") for n in range(MOST_BUILDS))
+        assert all(add(str(n), container.pid, "uid:1") for n in range(MAX_BUILDS_PER_OWNER))
         with pytest.raises(TooManyBuildsError):
             add("more", container.pid, "uid:1")
         assert add("ours", container.pid, "uid:1") and add("theirs", os.getpid(), "uid:2")
@@ -94,11 +96,11 @@ def test_an_agents_build_stays_while_it_is_mapped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"name": "../x"}, {"sizes": {"../cw-standby": 1}}, {"sizes": {LIBRARY: MOST_BYTES + 1}}]
+    "wrong", [{"name": "../x"}, {"sizes": {"../cw-standby": 1}}, {"sizes": {LIBRARY: MAX_BUILD_BYTES + 1}}]
 )
 def test_a_snapshot_chooses_neither_paths_nor_any_size(wrong: dict) -> None:
     with pytest.raises(ChangesUnreadableError):
-        carried_builds({"libraries": [GOOD | wrong]})
+        stored_builds({"libraries": [GOOD | wrong]})
 
 
 VALUES = st.recursive(
@@ -113,7 +115,7 @@ VALUES = st.recursive(
 def test_any_list_is_read_or_refused(key: str, value: object) -> None:
     for listed in (value, [GOOD | {key: value}]):
         with suppress(ChangesUnreadableError):
-            for build in carried_builds({"libraries": listed}):
+            for build in stored_builds({"libraries": listed}):
                 assert build.sizes.keys() == {LIBRARY} and build.name == GOOD["name"]
 
 

@@ -14,13 +14,13 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.snapshot.files.contents import CarriedBytes, devices_below
+from cw_snapshot.snapshot.files.contents import FileContents, devices_below
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.comparison import decide_all
-from cw_snapshot.snapshot.files.restore.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take import copy_selection, file_capture, mtimes
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
-from cw_snapshot.snapshot.metadata.describe import RootFacts
+from cw_snapshot.snapshot.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.preflight import restorability
 from tests.snapshot.files.take.test_file_capture import ROOT, completed, content, record
 
@@ -50,18 +50,20 @@ def update(path: Path) -> None:
 
 
 def taken(path: Path, *flags: int, meanwhile: Callable[[Path], None] = lambda _: None) -> list[FileRecord]:
-    stopped = file_capture.at_stop([record(path, one, id=n) for n, one in enumerate(flags)], ROOT, set())
+    stopped = file_capture.capture_in_pause(
+        [record(path, one, id=n) for n, one in enumerate(flags)], ROOT, set()
+    )
     meanwhile(path)
     return completed(stopped)
 
 
-def acts(records: list[FileRecord]) -> list[Act]:
+def acts(records: list[FileRecord]) -> list[FileAction]:
     return [decide_all(records, policy)[0].act for policy in CHOICES]
 
 
 def warning(records: list[FileRecord]) -> str:
     (found,) = restorability.findings(
-        records, [], ROOT, RootFacts(False, {}, 0.0, 0, "/tmp"), (), goes_on=True
+        records, [], ROOT, RootProcessInfo(False, {}, 0.0, 0, "/tmp"), (), goes_on=True
     )
     assert found.code == "written-in-place" and "carry_size" in found.fix
     return found.evidence
@@ -72,19 +74,19 @@ def test_only_a_file_that_has_merely_grown_is_cut_back(lasting: Path, flags: tup
     records = taken(path := table(lasting), *flags)
     assert "appending to it does no harm" in warning(records)
     append(path)
-    assert acts(records) == [Act.REWIND, Act.REDIRECT]
+    assert acts(records) == [FileAction.REWIND, FileAction.REDIRECT]
     assert not any(decision.unproven for decision in decide_all(records, FilePolicy.REWIND))
     update(path)
-    assert acts(records) == [Act.REFUSE] * 2
+    assert acts(records) == [FileAction.REFUSE] * 2
 
 
 @pytest.mark.parametrize("name", ["table", "model.tmp"])
 def test_a_hash_of_later_bytes_is_no_proof(lasting: Path, name: str) -> None:
     records = taken(path := table(lasting, name), os.O_RDWR, meanwhile=update)
-    assert acts(records) == [Act.REFUSE] * 2
+    assert acts(records) == [FileAction.REFUSE] * 2
     assert "carry_size" in decide_all(records, FilePolicy.REWIND)[0].why
     path.rename(lasting / "model")
-    assert acts(records) == [Act.REFUSE] * 2
+    assert acts(records) == [FileAction.REFUSE] * 2
 
 
 def test_a_renamed_file_gives_its_proven_first_part(lasting: Path) -> None:
@@ -103,7 +105,7 @@ def test_a_write_that_gets_the_same_time_is_not_missed(lasting: Path) -> None:
 
     os.utime(path := table(lasting), (time.time() + 600,) * 2)  # its tick has not passed at the stop
     records = taken(path, os.O_RDWR, meanwhile=within_the_tick)
-    assert acts(records) == [Act.REFUSE] * 2
+    assert acts(records) == [FileAction.REFUSE] * 2
     assert "it is being written" in warning(records)
 
 
@@ -117,7 +119,7 @@ def test_times_of_whole_seconds_need_a_second_to_pass() -> None:
 )
 def test_logs_and_plain_writers_need_no_proof(lasting: Path, name: str, flags: list[int]) -> None:
     records = taken(table(lasting, name), *flags, meanwhile=append)
-    assert acts(records) == [Act.REWIND, Act.REDIRECT]
+    assert acts(records) == [FileAction.REWIND, FileAction.REDIRECT]
     assert decide_all(records, FilePolicy.REWIND)[0].unproven
 
 
@@ -128,12 +130,12 @@ def test_a_store_to_a_dirty_page_is_not_missed(lasting: Path, protected: bool) -
         view[BETWEEN_SAMPLES] = 1
         time.sleep(TICK)
         if protected:
-            large.protect({str(path)})
-        records = completed(file_capture.at_stop([record(path, 0)], ROOT, {str(path)}, large=large))
-        known = path.stat().st_dev in devices_below(ROOT, mtimes.PROTECTING)
-        assert (acts(records)[0] is Act.USE) == (protected and known)
+            large.write_protect({str(path)})
+        records = completed(file_capture.capture_in_pause([record(path, 0)], ROOT, {str(path)}, large=large))
+        known = path.stat().st_dev in devices_below(ROOT, mtimes.WRITE_PROTECTING)
+        assert (acts(records)[0] is FileAction.USE) == (protected and known)
         view[BETWEEN_SAMPLES] = 2
-    assert acts(records) == [Act.REFUSE] * 2
+    assert acts(records) == [FileAction.REFUSE] * 2
 
 
 @pytest.mark.parametrize(
@@ -142,14 +144,18 @@ def test_a_store_to_a_dirty_page_is_not_missed(lasting: Path, protected: bool) -
 def test_digests_that_older_versions_made_too_late(
     lasting: Path, name: str, sampled: bool, seconds: bool
 ) -> None:
-    (seen,) = file_capture.at_stop([record(path := table(lasting, name), os.O_RDWR)], ROOT, set()).records
+    (seen,) = file_capture.capture_in_pause(
+        [record(path := table(lasting, name), os.O_RDWR)], ROOT, set()
+    ).records
     old = replace(
         seen, settled=False, sampled=sampled, digest=file_capture.digest(path, seen.size, sampled=sampled)
     )
-    assert acts([old])[0] is Act.USE
+    assert acts([old])[0] is FileAction.USE
     update(path)
     late = file_capture.digest(path, seen.size, sampled=sampled)
-    assert acts([replace(old, digest=late, mtime_ns=mtimes.SECOND + (not seconds))]) == [Act.REFUSE] * 2
+    assert (
+        acts([replace(old, digest=late, mtime_ns=mtimes.SECOND + (not seconds))]) == [FileAction.REFUSE] * 2
+    )
 
 
 def test_what_can_t_be_rewound_without_a_copy_is_carried_first() -> None:
@@ -164,7 +170,8 @@ def test_what_can_t_be_rewound_without_a_copy_is_carried_first() -> None:
         file("db-wal", 2, 2),
     ]
     chosen = {
-        size: [r.path[3:] for r in copy_selection.large(files, (), (), size * MIB)] for size in (0, 8, 10, 99)
+        size: [r.path[3:] for r in copy_selection.large_files_to_copy(files, (), (), size * MIB)]
+        for size in (0, 8, 10, 99)
     }
     assert chosen == {0: [], 8: ["out.tar"], 10: ["res.h5"], 99: ["res.h5", "out.tar"]}
 
@@ -178,6 +185,6 @@ def test_a_buffer_of_any_size_leaves_nothing_of_its_own(
         for offset in offsets:
             os.pwrite(file.fileno(), b"data" * 1500, offset)
         file.truncate(size)
-    copy = CarriedBytes.read(path, size, buffer=memoryview(bytearray(b"?" * room)))
+    copy = FileContents.read(path, size, buffer=memoryview(bytearray(b"?" * room)))
     assert content(copy) == path.read_bytes()
     assert copy.digest() == blake3(path.read_bytes()).hexdigest()

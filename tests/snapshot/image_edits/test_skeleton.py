@@ -15,10 +15,10 @@ from cw_snapshot.snapshot.criu.images import ImageDamagedError
 from cw_snapshot.snapshot.image_edits.skeleton import (
     _PID_ROOM,
     StrayTasksError,
+    check_no_stray_tasks,
     distant_pid,
-    enter_anew,
     pid_floor,
-    refuse_strays,
+    restart_system_calls,
 )
 
 
@@ -61,7 +61,7 @@ def test_entered_anew(tmp_path: Path) -> None:
     interrupted = (1 << 64) - errno.EINTR
     left, anew = (core_image(tmp_path, tid, interrupted) for tid in (7, 8))
     before = left.read_bytes()
-    enter_anew(tmp_path, [8])
+    restart_system_calls(tmp_path, [8])
     (core,) = images.load(anew, "core", "core_entry")
     registers = core.thread_info.gpregs
     assert (registers.ip, registers.ax, registers.orig_ax) == (0x401000, 232, 232)
@@ -71,7 +71,7 @@ def test_entered_anew(tmp_path: Path) -> None:
 def test_only_what_was_interrupted_is_entered_anew(tmp_path: Path) -> None:
     core_image(tmp_path, 8, 0)
     with pytest.raises(ImageDamagedError):
-        enter_anew(tmp_path, [8])
+        restart_system_calls(tmp_path, [8])
 
 
 def test_a_running_job_has_room_for_more_pids() -> None:
@@ -80,7 +80,7 @@ def test_a_running_job_has_room_for_more_pids() -> None:
 
 
 def test_processes_outside_the_restored_tree_are_named() -> None:
-    refuse_strays({2}, {2, 3})
+    check_no_stray_tasks({2}, {2, 3})
     with pytest.raises(StrayTasksError) as caught:
-        refuse_strays({2, 5}, {2, 3})
+        check_no_stray_tasks({2, 5}, {2, 3})
     assert list(caught.value.evidence) == ["pid 5"]

@@ -72,7 +72,7 @@ def test_stop_and_go() -> None:
         eventually("all are there", lambda: len(tree.find(pid).members) == 3)
         stopped = tree.stop(tree.find(pid), LIMIT)
         assert set(states(pid).values()) == {"T"}
-        tree.go(stopped.members, stopped.stopped_before)
+        tree.resume(stopped.members, stopped.stopped_before)
         eventually("they sleep again", lambda: set(states(pid).values()) == {"S"}, 5)
 
 
@@ -85,7 +85,7 @@ def test_a_tree_that_forks_all_the_time_is_stopped_whole() -> None:
             assert {procfs.read_stat(m.pid).state for m in stopped.members} <= {"T", "Z"}
             time.sleep(0.005)
             assert {m.pid for m in tree.find(pid).members} == now, "a stopped tree does not fork"
-            tree.go(stopped.members)
+            tree.resume(stopped.members)
 
 
 def test_who_was_stopped_stays_stopped() -> None:
@@ -96,7 +96,7 @@ def test_who_was_stopped_stays_stopped() -> None:
         eventually("it stops", lambda: procfs.read_stat(sleeper).state == "T", 5)
         stopped = tree.stop(tree.find(pid), LIMIT)
         assert stopped.stopped_before == {sleeper}
-        tree.go(stopped.members, stopped.stopped_before)
+        tree.resume(stopped.members, stopped.stopped_before)
         eventually("the others go", lambda: sorted(states(pid).values()) == ["S", "S", "T"], 5)
         os.kill(sleeper, signal.SIGCONT)
 

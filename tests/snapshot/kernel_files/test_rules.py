@@ -11,28 +11,28 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
 from cw_snapshot.snapshot.kernel_files import open_files
-from cw_snapshot.snapshot.kernel_files.cgroup_files import Groups
-from cw_snapshot.snapshot.kernel_files.open_files import Held, Kind, kind_of
-from cw_snapshot.snapshot.kernel_files.rules import Act, decide
+from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupView
+from cw_snapshot.snapshot.kernel_files.open_files import KernelFile, KernelFileKind, kind_of
+from cw_snapshot.snapshot.kernel_files.rules import KernelFileAction, decide
 
 TOP = "/sys/fs/cgroup"
 
 
-def v1(group: str) -> Groups:
+def v1(group: str) -> CgroupView:
     mounted = [("cpu,cpuacct", {"rw", "cpu", "cpuacct"}), ("memory", {"rw", "memory"})]
-    return Groups(
+    return CgroupView(
         tuple(Hierarchy(1, frozenset(names), "/", Path(TOP, at)) for at, names in mounted),
         (f"2:memory:{group}\n1:cpu,cpuacct:{group}\n0::/\n",),
     )
 
 
-def v2(group: str, root: str = "/") -> Groups:
-    return Groups((Hierarchy(2, frozenset(), root, Path(TOP)),), (f"0::{group}\n",))
+def v2(group: str, root: str = "/") -> CgroupView:
+    return CgroupView((Hierarchy(2, frozenset(), root, Path(TOP)),), (f"0::{group}\n",))
 
 
 @dataclass
 class Node:
-    groups: Groups = field(default_factory=Groups)
+    groups: CgroupView = field(default_factory=CgroupView)
     files: dict[str, str] = field(default_factory=dict)
     privileged: bool = True
     denies: str = ""
@@ -74,42 +74,46 @@ CPU1 = {"cpu,cpuacct/n/cpu.cfs_quota_us": "250000\n", "cpu,cpuacct/n/cpu.cfs_per
     ],
 )
 def test_a_file_of_a_group(
-    old: Groups, name: str, new: Groups, files: dict[str, str], becomes: str | None
+    old: CgroupView, name: str, new: CgroupView, files: dict[str, str], becomes: str | None
 ) -> None:
     path = f"{TOP}/{name}"
-    (stored,) = open_files.of_metadata(
-        open_files.to_metadata([Held(path, Kind.NODE, group=old.locate(path))])
+    (stored,) = open_files.from_metadata(
+        open_files.to_metadata([KernelFile(path, KernelFileKind.NODE, group=old.locate(path))])
     )
     decision = decide(stored, Node(new, {f"{TOP}/{at}": text for at, text in files.items()}))
     results = {
-        Act.OPEN: decision.path.removeprefix(f"{TOP}/"),
-        Act.CONSTANT: f"={decision.text}",
-        Act.REFUSE: None,
+        KernelFileAction.OPEN: decision.path.removeprefix(f"{TOP}/"),
+        KernelFileAction.CONSTANT: f"={decision.text}",
+        KernelFileAction.REFUSE: None,
     }
     assert results[decision.act] == becomes
 
 
 def test_a_device_is_found_by_its_name() -> None:
     there = "/sys/devices/pci0000:80/net/eth0/statistics/rx_bytes"
-    was = Held("/sys/devices/pci0000:00/0000:00:03.0/net/eth0/statistics/rx_bytes", Kind.NODE)
+    was = KernelFile("/sys/devices/pci0000:00/0000:00:03.0/net/eth0/statistics/rx_bytes", KernelFileKind.NODE)
     assert decide(was, Node(files={there: ""})).path == there
-    assert decide(was, Node()).act is Act.REFUSE
+    assert decide(was, Node()).act is KernelFileAction.REFUSE
 
 
 @pytest.mark.parametrize(
     ("file", "denies", "act"),
     [
-        (Held("/proc/meminfo", Kind.NODE), "", Act.OPEN),
-        (Held("/proc/kallsyms", Kind.NODE), "", Act.REOPEN),
-        (Held("/proc/kallsyms", Kind.NODE, pinned=True), "", Act.CONSENT),
-        (Held("/proc/1/environ", Kind.PROCESS), "", Act.REOPEN),
-        (Held("/sys/devices/pci0/config", Kind.NODE), "", Act.REOPEN),
-        (Held("/sys/fs/cgroup/cgroup.procs", Kind.NODE, writes=True), "", Act.REOPEN),
-        (Held("/sys/firmware/dmi/tables/DMI", Kind.NODE), "no", Act.CONSENT),
-        (Held("/sys/../etc/shadow", Kind.NODE), "", Act.REFUSE),
+        (KernelFile("/proc/meminfo", KernelFileKind.NODE), "", KernelFileAction.OPEN),
+        (KernelFile("/proc/kallsyms", KernelFileKind.NODE), "", KernelFileAction.REOPEN),
+        (KernelFile("/proc/kallsyms", KernelFileKind.NODE, pinned=True), "", KernelFileAction.CONSENT),
+        (KernelFile("/proc/1/environ", KernelFileKind.PROCESS), "", KernelFileAction.REOPEN),
+        (KernelFile("/sys/devices/pci0/config", KernelFileKind.NODE), "", KernelFileAction.REOPEN),
+        (
+            KernelFile("/sys/fs/cgroup/cgroup.procs", KernelFileKind.NODE, writes=True),
+            "",
+            KernelFileAction.REOPEN,
+        ),
+        (KernelFile("/sys/firmware/dmi/tables/DMI", KernelFileKind.NODE), "no", KernelFileAction.CONSENT),
+        (KernelFile("/sys/../etc/shadow", KernelFileKind.NODE), "", KernelFileAction.REFUSE),
     ],
 )
-def test_root_lends_a_user_no_rights(file: Held, denies: str, act: Act) -> None:
+def test_root_lends_a_user_no_rights(file: KernelFile, denies: str, act: KernelFileAction) -> None:
     assert decide(file, Node(files={file.path: ""}, privileged=False, denies=denies)).act is act
 
 
@@ -122,5 +126,5 @@ WORDS = st.sampled_from(
 @given(st.sampled_from(["/proc/", "/sys/", f"{TOP}/"]), st.lists(WORDS, max_size=5))
 def test_root_opens_nothing_unknown_for_a_user(top: str, words: list[str]) -> None:
     path = top + "/".join(words)
-    file = Held(path, kind_of(path, {2: (2, 3)}, {2: {9}}), writes=True, group=v2("/2").locate(path))
-    assert decide(file, Node(v2("/3"), {path: ""}, privileged=False)).act is not Act.OPEN
+    file = KernelFile(path, kind_of(path, {2: (2, 3)}, {2: {9}}), writes=True, group=v2("/2").locate(path))
+    assert decide(file, Node(v2("/3"), {path: ""}, privileged=False)).act is not KernelFileAction.OPEN

@@ -8,10 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.kernel.pagemap import addresses_of, runs_of
-from cw_snapshot.snapshot.memory.families import LEAST_PAGES, Family, TaskPages, families, locate
+from cw_snapshot.snapshot.memory.families import (
+    MIN_SHARED_PAGES,
+    ForkFamily,
+    TaskPages,
+    find_families,
+    read_frames,
+)
 
 PAGE = 4096
-N = LEAST_PAGES
+N = MIN_SHARED_PAGES
 
 
 def task(frames: dict[int, int]) -> TaskPages:
@@ -20,7 +26,7 @@ def task(frames: dict[int, int]) -> TaskPages:
     return TaskPages(np.array(pages, np.uint64) * PAGE, np.array([frames[p] for p in pages], np.uint64))
 
 
-def numbers(family: Family, member: int) -> set[int]:
+def numbers(family: ForkFamily, member: int) -> set[int]:
     return {int(a) // PAGE for a in family.members[member]}
 
 
@@ -32,7 +38,7 @@ def test_parent_and_child() -> None:
     parent = alike(N + 10)
     child = {**parent, 3: 7, 5000: 8}
     del child[4]
-    (family,) = families({1: task(parent), 2: task(child)}, {2: 1})
+    (family,) = find_families({1: task(parent), 2: task(child)}, {2: 1})
     assert family.root == 1
     both = set(parent) - {3, 4}
     assert numbers(family, 1) == numbers(family, 2) == both
@@ -41,25 +47,25 @@ def test_parent_and_child() -> None:
 
 def test_few_pages_make_no_family() -> None:
     parent = alike(N - 1)
-    assert families({1: task(parent), 2: task(parent)}, {2: 1}) == []
+    assert find_families({1: task(parent), 2: task(parent)}, {2: 1}) == []
 
 
 def test_same_frames_elsewhere_are_no_family() -> None:
     parent = alike(N)
     moved = {page + 1: frame for page, frame in parent.items()}
-    assert families({1: task(parent), 2: task(moved)}, {2: 1}) == []
+    assert find_families({1: task(parent), 2: task(moved)}, {2: 1}) == []
 
 
 def test_strangers_and_siblings_are_no_family() -> None:
     """criu can only share along the tree."""
     same = alike(N)
-    assert families({1: task({}), 2: task(same), 3: task(same)}, {2: 1, 3: 1}) == []
-    assert families({2: task(same), 3: task(same)}, {2: 1, 3: 1}) == []
+    assert find_families({1: task({}), 2: task(same), 3: task(same)}, {2: 1, 3: 1}) == []
+    assert find_families({2: task(same), 3: task(same)}, {2: 1, 3: 1}) == []
 
 
 def test_unknown_frames_are_never_shared() -> None:
     swapped = dict.fromkeys(range(2 * N), 0)
-    assert families({1: task(swapped), 2: task(swapped)}, {2: 1}) == []
+    assert find_families({1: task(swapped), 2: task(swapped)}, {2: 1}) == []
 
 
 def test_what_the_grandchild_has_from_its_parent() -> None:
@@ -67,7 +73,7 @@ def test_what_the_grandchild_has_from_its_parent() -> None:
     parent = alike(N)
     child = {**parent, **alike(2 * N, 9000)}
     child = {**child, **parent, N + 5: 77}
-    (family,) = families({1: task(parent), 2: task(child), 3: task(child)}, {2: 1, 3: 2})
+    (family,) = find_families({1: task(parent), 2: task(child), 3: task(child)}, {2: 1, 3: 2})
     assert numbers(family, 1) == set(parent)
     assert numbers(family, 2) == numbers(family, 3) == set(child)
     origin = dict(zip((family.addresses // PAGE).tolist(), family.origins.tolist(), strict=True))
@@ -80,7 +86,7 @@ def test_branches_that_differ() -> None:
     root = alike(N)
     left = {**root, **{1000 + p: 1 + p for p in range(N)}}
     right = {**root, **{1000 + p: 5000 + p for p in range(N)}}
-    found = families(
+    found = find_families(
         {1: task(root), 2: task(left), 3: task(right), 4: task(right), 5: task(right), 6: task(left)},
         {2: 1, 3: 1, 4: 3, 5: 3, 6: 2},
     )
@@ -91,7 +97,9 @@ def test_branches_that_differ() -> None:
 
 def test_two_families() -> None:
     a, b = alike(N), alike(N, 70000)
-    found = families({1: task({}), 2: task(a), 3: task(b), 4: task(a), 5: task(b)}, {2: 1, 3: 1, 4: 2, 5: 3})
+    found = find_families(
+        {1: task({}), 2: task(a), 3: task(b), 4: task(a), 5: task(b)}, {2: 1, 3: 1, 4: 2, 5: 3}
+    )
     assert [(f.root, sorted(f.members)) for f in found] == [(2, [2, 4]), (3, [3, 5])]
 
 
@@ -111,9 +119,9 @@ class Kernel:
         self.pages_read.append(len(pages))
         return np.array([self._now[self.frames[pid][page]] for page in pages], np.uint64)
 
-    def families(self, parents: dict[int, int]) -> list[Family]:
+    def families(self, parents: dict[int, int]) -> list[ForkFamily]:
         runs = {pid: runs_of(task(mine).addresses) for pid, mine in self.frames.items()}
-        return families(locate(runs, self.read), parents)
+        return find_families(read_frames(runs, self.read), parents)
 
 
 def test_looks_that_disagree() -> None:
@@ -170,7 +178,7 @@ def test_the_family_s_page_is_the_member_s_page(
     forest: tuple[dict[int, dict[int, int]], dict[int, int]],
 ) -> None:
     frames, parents = forest
-    for family in families({pid: task(f) for pid, f in frames.items()}, parents):
+    for family in find_families({pid: task(f) for pid, f in frames.items()}, parents):
         pages = (family.addresses // PAGE).tolist()
         assert pages == sorted(set(pages))
         content = {p: frames[o][p] for p, o in zip(pages, family.origins.tolist(), strict=True)}

@@ -14,9 +14,9 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.memory.pages import (
-    Kept,
     MemoryUnreadableError,
-    PourFailedError,
+    PageWriteFailedError,
+    PreservedRange,
     ProcessPages,
     ProcessSink,
     SavedRegion,
@@ -117,7 +117,7 @@ def test_kept_bytes_stay(span: tuple[int, int]) -> None:
     start, size = span
     area = Area(3)
     area.map[:] = b"k" * area.size
-    kept = [Kept(area.start + PAGE + 64, 32), Kept(area.start + 2 * PAGE - 32, 32)]
+    kept = [PreservedRange(area.start + PAGE + 64, 32), PreservedRange(area.start + 2 * PAGE - 32, 32)]
     sink = ProcessSink(os.getpid(), [area.vma()], kept)
     half = size // 2
     sink.write([(area.start + start, b"w" * half), (area.start + start + half, b"w" * (size - half))])
@@ -146,6 +146,6 @@ def test_zeros_are_written_only_over_a_file(tmp_path: Path) -> None:
 
 def test_pouring_where_nothing_is_mapped() -> None:
     sink = ProcessSink(os.getpid(), [])
-    with pytest.raises(PourFailedError, match="no such mapping"):
+    with pytest.raises(PageWriteFailedError, match="no such mapping"):
         sink.write([(PAGE, b"x" * PAGE)])
     sink.close()

@@ -17,7 +17,7 @@ def test_like_sets(first: list[tuple[int, int]], second: list[tuple[int, int]]) 
     a, b = Ranges.of(first), Ranges.of(second)
     x, y = ({at for start, size in runs for at in range(start, start + size)} for runs in (first, second))
     for found, expected in (a | b, x | y), (a & b, x & y), (a - b, x - y):
-        assert [at for span in found.cut(4) for at in range(*span)] == sorted(expected)
+        assert [at for span in found.split_at(4) for at in range(*span)] == sorted(expected)
         assert (np.diff([edge for span in found for edge in span]) > 0).all()
         assert found.bytes == len(expected)
     assert a.overlaps(b) == bool(x & y)

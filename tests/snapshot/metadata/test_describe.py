@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import ImagedTask
-from cw_snapshot.snapshot.metadata.describe import imaged_process
+from cw_snapshot.snapshot.criu.images import DumpedTask
+from cw_snapshot.snapshot.metadata.describe import process_metadata_from_images
 
 CORE_MAGIC = struct.pack("<II", 0x54564319, 0x55053847)
-TASK = ImagedTask(7, 2, 2, 2, (7, 8, 9))
+TASK = DumpedTask(7, 2, 2, 2, (7, 8, 9))
 
 
 @pytest.mark.parametrize(
@@ -32,8 +32,8 @@ def test_a_process_that_began_in_the_take(tmp_path: Path, name: bytes, told: str
     images.store(path, [core])
     path.write_bytes(path.read_bytes().replace(b"n" * len(name), name))
     (tmp_path / "mm-7.img").touch()
-    assert imaged_process(tmp_path, TASK) == {"pid": 7, "comm": told, "uid": 1000, "threads": 3}
+    assert process_metadata_from_images(tmp_path, TASK) == {"pid": 7, "comm": told, "uid": 1000, "threads": 3}
 
 
 def test_a_zombie_has_a_pid_alone(tmp_path: Path) -> None:
-    assert imaged_process(tmp_path, TASK) == {"pid": 7}
+    assert process_metadata_from_images(tmp_path, TASK) == {"pid": 7}

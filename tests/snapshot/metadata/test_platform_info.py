@@ -9,7 +9,7 @@ import pytest
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Severity
-from cw_snapshot.snapshot.metadata.platform_info import differences, facts, instructions_in
+from cw_snapshot.snapshot.metadata.platform_info import check_compatibility, describe_machine, instructions_in
 
 
 def criu(*version: int) -> Criu:
@@ -29,7 +29,7 @@ def criu(*version: int) -> Criu:
 def test_images_of_a_newer_criu_are_refused(
     made_by: tuple[int, ...], here: tuple[int, ...], refused: bool
 ) -> None:
-    found = differences(facts(criu(*made_by)), criu(*here))
+    found = check_compatibility(describe_machine(criu(*made_by)), criu(*here))
     assert [f.severity for f in found if f.code == "criu-older"] == [Severity.REFUSAL] * refused
 
 
@@ -45,10 +45,10 @@ def test_images_of_a_newer_criu_are_refused(
 def test_a_container_s_job_is_refused_on_a_host(
     monkeypatch: pytest.MonkeyPatch, recorded: dict[str, str], inside: bool, refused: bool
 ) -> None:
-    then = facts(criu(4, 2))
+    then = describe_machine(criu(4, 2))
     then.pop("container", None)
-    monkeypatch.setattr(namespaces, "inside", lambda: inside)
-    assert ("container" in [f.code for f in differences(then | recorded, criu(4, 2))]) == refused
+    monkeypatch.setattr(namespaces, "running_in_container", lambda: inside)
+    assert ("container" in [f.code for f in check_compatibility(then | recorded, criu(4, 2))]) == refused
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_container_s_job_is_refused_on_a_host(
     ],
 )
 def test_another_kind_of_machine_is_refused_for_one_reason(recorded: dict[str, object], code: str) -> None:
-    found = differences(facts(criu(4, 2)) | recorded, criu(4, 2))
+    found = check_compatibility(describe_machine(criu(4, 2)) | recorded, criu(4, 2))
     assert [(f.code, f.severity) for f in found if f.code != "cap-sys-time"] == [(code, Severity.REFUSAL)]
 
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
-from cw_snapshot.snapshot.migration.dirty_pages import Baseline
+from cw_snapshot.snapshot.migration.dirty_pages import PreCopyBaseline
 
 pytestmark = pytest.mark.root
 
@@ -32,7 +32,7 @@ def baseline():
     """The two stand in for their shadows: they sleep."""
     with subprocess.Popen([sys.executable, "-S", "-c", FORKED], stdin=-1, stdout=-1) as parent:
         child = int(parent.stdout.readline())
-        made = Baseline({1: parent.pid, 2: child})
+        made = PreCopyBaseline({1: parent.pid, 2: child})
         try:
             yield made
         finally:
@@ -40,7 +40,7 @@ def baseline():
             os.kill(child, signal.SIGKILL)
 
 
-def test_pages_that_the_kernel_moves_are_sent_once(baseline: Baseline, monkeypatch) -> None:
+def test_pages_that_the_kernel_moves_are_sent_once(baseline: PreCopyBaseline, monkeypatch) -> None:
     read, readings = Pagemap.frames, []
 
     def moving(self, runs):
@@ -49,6 +49,6 @@ def test_pages_that_the_kernel_moves_are_sent_once(baseline: Baseline, monkeypat
         return frames * (len(readings) != 2) + (frames != 0) * frames.dtype.type(len(readings) > 2)
 
     monkeypatch.setattr(Pagemap, "frames", moving)
-    found = baseline.everything({1: 0, 2: 1})
+    found = baseline.pre_copy_round({1: 0, 2: 1})
     assert [share[:2] for share in found.shares] == [(2, 1)]
     assert 8 * MIB <= sum(pages.bytes for pages in found.pages if pages.ns_pid == 2) < 12 * MIB

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.network.addresses import AddressMap, from_words, pair, rewrite, to_words
+from cw_snapshot.snapshot.network.addresses import AddressMap, from_words, pair_addresses, rewrite, to_words
 from cw_snapshot.snapshot.network.translation.old_addresses import rules
 
 addresses = st.ip_addresses()
@@ -66,11 +66,11 @@ def test_trees_of_one_node_that_are_parted() -> None:
 
 
 def test_addresses_are_paired_by_family() -> None:
-    assert pair(["10.0.0.1", "fd00::1"], ["fd01::9", "10.1.0.9"]) == {
+    assert pair_addresses(["10.0.0.1", "fd00::1"], ["fd01::9", "10.1.0.9"]) == {
         "10.0.0.1": "10.1.0.9",
         "fd00::1": "fd01::9",
     }
-    assert pair(["10.0.0.1", "10.0.0.2"], ["10.1.0.9"]) == {"10.0.0.1": "10.1.0.9"}
+    assert pair_addresses(["10.0.0.1", "10.0.0.2"], ["10.1.0.9"]) == {"10.0.0.1": "10.1.0.9"}
 
 
 def _skeleton(folder: Path, pairs: list[tuple[str, str]]) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.network.routes import switched
 from cw_snapshot.snapshot.network.translation import route_records
-from cw_snapshot.snapshot.network.translation.route_records import Flow, Record
+from cw_snapshot.snapshot.network.translation.route_records import Flow, RouteRecord
 
 GOLDEN = Path(__file__).with_name("golden")
 FLOW = Flow("tcp", "10.0.0.1", 1, "10.0.0.2", 2)
@@ -21,7 +21,7 @@ def test_the_first_format_stays_readable(tmp_path: Path) -> None:
 
 
 def test_switching_twice_changes_nothing_on_the_way_out_or_home() -> None:
-    record, old = Record(), FLOW.remote
+    record, old = RouteRecord(), FLOW.remote
     for new in ("10.0.0.3", "10.0.0.4", FLOW.remote):
         routes = {"moves": {old: new}, "connections": [FLOW.to(old)]}
         routes |= {key: [] for key in ("own", "aliases", "redirects", "retired", "here")}

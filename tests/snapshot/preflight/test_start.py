@@ -69,7 +69,7 @@ def test_gpus_that_no_take_accepts(machine: fake_gpu.Machine, monkeypatch: pytes
 
 def test_an_installation_that_lacks_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu, "why_no_preload", lambda: "it is missing; reinstall")
-    monkeypatch.setattr(gpu_findings, "about_driver", (tmp_path / "cw-gpu").read_text)
+    monkeypatch.setattr(gpu_findings, "check_driver", (tmp_path / "cw-gpu").read_text)
     assert codes(f"SYSFS_PATH={tmp_path}") == ["no-preload", "not-checked"]
 
 

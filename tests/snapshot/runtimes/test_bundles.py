@@ -33,8 +33,10 @@ CRIO = "k8s_train_llama-0_team_1f-2e_3"
     ],
 )
 def test_the_monitor_decides_what_is_a_pod(runtime, name, options, expected):
-    monitor = bundles.Monitor(1, options)
-    found = bundles.named(bundles.Bundle(runtime, "id", name, 2, monitor, Path(), {"annotations": NOTES}))
+    monitor = bundles.RuntimeMonitor(1, options)
+    found = bundles.with_names(
+        bundles.OciBundle(runtime, "id", name, 2, monitor, Path(), {"annotations": NOTES})
+    )
     assert (found.runtime, found.namespace, found.pod, found.name) == expected
 
 

@@ -6,21 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.containers.mount_checks import missing
-from cw_snapshot.snapshot.files.container.changes_format import Entry, Type
-from cw_snapshot.snapshot.files.container.hook_changes import of_hooks
+from cw_snapshot.snapshot.containers.mount_checks import check_volumes
+from cw_snapshot.snapshot.files.container.changes_format import ChangeEntry, ChangeType
+from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
 from cw_snapshot.snapshot.runtimes.container import Container, Volume
 
 LIB = "/usr/lib/x86_64-linux-gnu"
 SECOND = 10**9
-CONF = Entry("/etc/ld.so.conf.d/zz-nvcr-81.conf", Type.FILE)
-CACHE = Entry("/etc/ld.so.cache", Type.FILE, mtime_ns=2 * SECOND)
+CONF = ChangeEntry("/etc/ld.so.conf.d/zz-nvcr-81.conf", ChangeType.FILE)
+CACHE = ChangeEntry("/etc/ld.so.cache", ChangeType.FILE, mtime_ns=2 * SECOND)
 
 
 def codes(root: Path, points: list[str], held: list[str], mounted: tuple[str, ...] = ()) -> list[str]:
     then = {"volumes": [{"source": "/s", "destination": point} for point in points]}
     now = Container("podman", "1", "new", 1, volumes=tuple(Volume(point, "/s") for point in mounted))
-    return [finding.code for finding in missing(then, held, now, root)]
+    return [finding.code for finding in check_volumes(then, held, now, root)]
 
 
 def test_the_runtimes_mounts_in_older_snapshots_are_not_missed(tmp_path: Path) -> None:
@@ -47,16 +47,34 @@ def test_a_file_counts_for_its_innermost_volume(tmp_path: Path) -> None:
         ([CONF, CACHE], [], [CONF, CACHE]),
         ([CONF, CACHE], [CACHE.path], [CONF]),
         ([CACHE], [], []),
-        ([CONF, Entry(CACHE.path, Type.FILE, mtime_ns=600 * SECOND)], [], [CONF]),
-        ([CONF, CACHE, Entry("/usr/local/lib/libmine.so.1", Type.FILE, mtime_ns=SECOND)], [], [CONF]),
-        ([CONF, CACHE, Entry("/venv/libmine.so", Type.FILE, mtime_ns=9 * SECOND)], [], [CONF, CACHE]),
-        ([CONF, Entry("/link", Type.HARDLINK, target=CONF.path)], [], []),
-        ([Entry("/tmp/libcuda.so", Type.SYMLINK, target="libcuda.so.1")], [], []),
-        ([Entry(f"{LIB}/libcuda.so", Type.SYMLINK, target="/usr/local/cuda/compat/libcuda.so")], [], []),
-        ([Entry(f"{LIB}/libcuda.so.1", Type.FILE)], [], []),
+        ([CONF, ChangeEntry(CACHE.path, ChangeType.FILE, mtime_ns=600 * SECOND)], [], [CONF]),
+        (
+            [CONF, CACHE, ChangeEntry("/usr/local/lib/libmine.so.1", ChangeType.FILE, mtime_ns=SECOND)],
+            [],
+            [CONF],
+        ),
+        (
+            [CONF, CACHE, ChangeEntry("/venv/libmine.so", ChangeType.FILE, mtime_ns=9 * SECOND)],
+            [],
+            [CONF, CACHE],
+        ),
+        ([CONF, ChangeEntry("/link", ChangeType.HARDLINK, target=CONF.path)], [], []),
+        ([ChangeEntry("/tmp/libcuda.so", ChangeType.SYMLINK, target="libcuda.so.1")], [], []),
+        (
+            [
+                ChangeEntry(
+                    f"{LIB}/libcuda.so", ChangeType.SYMLINK, target="/usr/local/cuda/compat/libcuda.so"
+                )
+            ],
+            [],
+            [],
+        ),
+        ([ChangeEntry(f"{LIB}/libcuda.so.1", ChangeType.FILE)], [], []),
     ],
 )
 def test_what_the_job_wrote_or_holds_stays(
-    entries: list[Entry], held: list[str], left_out: list[Entry]
+    entries: list[ChangeEntry], held: list[str], left_out: list[ChangeEntry]
 ) -> None:
-    assert of_hooks({entry.path: entry for entry in entries}, held) == {entry.path for entry in left_out}
+    assert written_by_hooks({entry.path: entry for entry in entries}, held) == {
+        entry.path for entry in left_out
+    }

@@ -10,16 +10,23 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.tuning.fitting import fit
 from cw_snapshot.snapshot.tuning.numa_policies import BIND
-from cw_snapshot.snapshot.tuning.records import Allocation, Policy, Process, Range, Threads, Tuning
+from cw_snapshot.snapshot.tuning.records import (
+    CpuAllocation,
+    NumaPolicy,
+    PolicyRange,
+    ProcessTuning,
+    ThreadTuning,
+    Tuning,
+)
 
 
-def machine(cpus: Iterable[int], nodes: tuple[int, ...] = (0, 1), per_node: int = 8) -> Allocation:
+def machine(cpus: Iterable[int], nodes: tuple[int, ...] = (0, 1), per_node: int = 8) -> CpuAllocation:
     ordered = tuple(sorted(cpus))
-    return Allocation(ordered, tuple(cpu // per_node for cpu in ordered), nodes)
+    return CpuAllocation(ordered, tuple(cpu // per_node for cpu in ordered), nodes)
 
 
-def job(old: Allocation, *threads: Threads) -> Tuning:
-    return Tuning(old, (Process(2, threads),))
+def job(old: CpuAllocation, *threads: ThreadTuning) -> Tuning:
+    return Tuning(old, (ProcessTuning(2, threads),))
 
 
 @settings(derandomize=True, deadline=None)
@@ -28,7 +35,7 @@ def test_pinned_threads_never_escape_or_share_a_cpu(
     data: st.DataObject, old: set[int], new: set[int]
 ) -> None:
     used = sorted(data.draw(st.sets(st.sampled_from(sorted(old)), min_size=1)))
-    (process,), found = fit(job(machine(old), *(Threads((9,), (cpu,)) for cpu in used)), machine(new))
+    (process,), found = fit(job(machine(old), *(ThreadTuning((9,), (cpu,)) for cpu in used)), machine(new))
     now = [cpu for one in process.threads for cpu in one.cpus or ()]
     if len(used) > len(new):
         assert (now, [finding.code for finding in found]) == ([], ["cpu-affinity"])
@@ -52,13 +59,15 @@ def test_pinned_threads_never_escape_or_share_a_cpu(
     ],
 )
 def test_policies(
-    old: Allocation, nodes: tuple[int, ...], new: Allocation, expected: tuple[int, ...]
+    old: CpuAllocation, nodes: tuple[int, ...], new: CpuAllocation, expected: tuple[int, ...]
 ) -> None:
-    policy = Policy(BIND, nodes)
-    tuning = Tuning(old, (Process(2, (Threads((2,), policy=policy),), (Range(0, 4096, policy),)),))
+    policy = NumaPolicy(BIND, nodes)
+    tuning = Tuning(
+        old, (ProcessTuning(2, (ThreadTuning((2,), policy=policy),), (PolicyRange(0, 4096, policy),)),)
+    )
     assert Tuning.from_json(tuning.to_json()) == tuning
     (process,), found = fit(tuning, new)
-    wanted = expected and Policy(BIND, expected)
+    wanted = expected and NumaPolicy(BIND, expected)
     assert process.threads[0].policy == wanted
     assert [one.policy for one in process.ranges] == ([wanted] if wanted else [])
     assert [finding.code for finding in found] == ([] if wanted else ["numa-policy"])
@@ -66,11 +75,14 @@ def test_policies(
 
 def test_a_snapshot_can_not_ask_for_real_time_io() -> None:
     here = machine(range(2))
-    (process,), found = fit(job(here, Threads((2,), io_priority=1 << 13)), here)
+    (process,), found = fit(job(here, ThreadTuning((2,), io_priority=1 << 13)), here)
     assert (process.threads[0].io_priority, [finding.code for finding in found]) == (None, ["io-priority"])
 
 
 def test_sve_matters_only_to_policies() -> None:
     here = machine(range(2))
-    assert fit(job(here, Threads((2,), (1,))), here, sve=True)[1] == []
-    assert fit(job(here, Threads((2,), policy=Policy(4))), here, sve=True)[1][0].code == "numa-policy-sve"
+    assert fit(job(here, ThreadTuning((2,), (1,))), here, sve=True)[1] == []
+    assert (
+        fit(job(here, ThreadTuning((2,), policy=NumaPolicy(4))), here, sve=True)[1][0].code
+        == "numa-policy-sve"
+    )

@@ -13,28 +13,28 @@ from hypothesis import strategies as st
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.tuning import allocations, numa_policies
 from cw_snapshot.snapshot.tuning.numa_policies import BIND, PREFER
-from cw_snapshot.snapshot.tuning.records import Policy, Process, Range, Threads, Tuning
+from cw_snapshot.snapshot.tuning.records import NumaPolicy, PolicyRange, ProcessTuning, ThreadTuning, Tuning
 from cw_snapshot.snapshot.tuning.restore import RestoredTuning
 
 NODES = allocations.nodes_of(os.getpid())
 
 
-def ours() -> Policy | None:
+def ours() -> NumaPolicy | None:
     return numa_policies.of_first_mapping(threading.get_native_id())
 
 
 @pytest.mark.parametrize(
     ("text", "policy"),
     [
-        ("default", Policy()),
-        ("prefer:1 anon=3", Policy(1, (1,))),
-        ("prefer (many):0,2-3 heap", Policy(5, (0, 2, 3))),
-        ("bind=static|balancing:1 file=/bind:7", Policy(2 | 1 << 15 | 1 << 13, (1,))),
-        ("weighted interleave=relative:0-1", Policy(6, (0, 1))),
+        ("default", NumaPolicy()),
+        ("prefer:1 anon=3", NumaPolicy(1, (1,))),
+        ("prefer (many):0,2-3 heap", NumaPolicy(5, (0, 2, 3))),
+        ("bind=static|balancing:1 file=/bind:7", NumaPolicy(2 | 1 << 15 | 1 << 13, (1,))),
+        ("weighted interleave=relative:0-1", NumaPolicy(6, (0, 1))),
         ("unknown", None),
     ],
 )
-def test_lines(text: str, policy: Policy | None) -> None:
+def test_lines(text: str, policy: NumaPolicy | None) -> None:
     assert numa_policies.parse(f"7f00 {text}\n") == (policy and (0x7F00, policy))
 
 
@@ -45,17 +45,21 @@ def test_no_line_breaks_the_parser(head: str, tail: str) -> None:
     assert found is None or found[1].nodes == tuple(sorted(set(found[1].nodes)))
 
 
-@pytest.mark.parametrize("policy", [Policy(4), Policy(BIND | 1 << 15, NODES), Policy(5, NODES[:1])])
-def test_a_thread_follows_a_policy_for_a_while(policy: Policy) -> None:
+@pytest.mark.parametrize(
+    "policy", [NumaPolicy(4), NumaPolicy(BIND | 1 << 15, NODES), NumaPolicy(5, NODES[:1])]
+)
+def test_a_thread_follows_a_policy_for_a_while(policy: NumaPolicy) -> None:
     before = ours()
-    with numa_policies.following(policy):
+    with numa_policies.thread_policy(policy):
         assert ours() == policy
     assert ours() == before
 
 
 def test_pages_are_written_under_the_policy_of_their_range_or_process() -> None:
-    here, spread = allocations.describe(os.sched_getaffinity(0), NODES), Policy(3, NODES)
-    process = Process(2, (Threads((2,), policy=Policy(BIND, NODES[:1])),), (Range(102, 104, spread),))
+    here, spread = allocations.describe(os.sched_getaffinity(0), NODES), NumaPolicy(3, NODES)
+    process = ProcessTuning(
+        2, (ThreadTuning((2,), policy=NumaPolicy(BIND, NODES[:1])),), (PolicyRange(102, 104, spread),)
+    )
     tuning = RestoredTuning({"tuning": Tuning(here, (process,)).to_json()})
     written = {}
 
@@ -64,5 +68,5 @@ def test_pages_are_written_under_the_policy_of_their_range_or_process() -> None:
 
     tuning.write(2, write, [(100, b"abcdef")])
     tuning.write(3, write, [(200, b"other")])
-    near = Policy(PREFER, NODES[:1])
+    near = NumaPolicy(PREFER, NODES[:1])
     assert written == {100: (b"ab", near), 102: (b"cd", spread), 104: (b"ef", near), 200: (b"other", ours())}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from storage_doubles import DAY, HOUR, Clock, MemoryBackend, random_pages, run_prune, sound, take
 
-from cw_snapshot.storage.catalog.bad_marks import distrust_packs
+from cw_snapshot.storage.catalog.bad_marks import quarantine_packs
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.packs import HEADER_SIZE
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
@@ -25,7 +25,7 @@ def test_a_flipped_bit_is_mended_by_the_next_take(
     assert not verify_snapshot(repository, take(repository, stream).ref, threads=1).ok
     found = verify_snapshot(repository, old.ref, threads=1)
     for _ in range(2):
-        distrust_packs(repository, found.problems)
+        quarantine_packs(repository, found.problems)
     assert len(backend.names("trash/")) == 1, "condemned once"
 
     take(repository, stream)

@@ -13,10 +13,16 @@ from hypothesis import strategies as st
 from storage_doubles import MemoryBackend
 
 from cw_snapshot.storage.catalog import repository as repositories
-from cw_snapshot.storage.catalog.order import clock_notes, in_order, rival, stand_in, timeline
+from cw_snapshot.storage.catalog.order import (
+    clock_notes,
+    in_order,
+    placeholder_commit,
+    possibly_newer,
+    timeline,
+)
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import RetentionPolicy, judge
-from cw_snapshot.storage.catalog.retention_candidates import candidates
+from cw_snapshot.storage.catalog.retention import RetentionPolicy, apply_retention
+from cw_snapshot.storage.catalog.retention_candidates import load_candidates
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
@@ -63,7 +69,7 @@ def test_wrong_clocks_change_nothing(steps: list[tuple[str, timedelta, int]]) ->
         assert repository.history("job") == alive
         if alive:
             assert repository.find("latest:job") == alive[-1]
-    found = judge(candidates(repository, alive, pytest.fail), RetentionPolicy(last=3), NOW)
+    found = apply_retention(load_candidates(repository, alive, pytest.fail), RetentionPolicy(last=3), NOW)
     assert [verdict.ref for verdict in found if verdict.stays] == alive[-3:]
 
 
@@ -101,17 +107,17 @@ def test_a_job_that_an_older_version_started_anew_loses_nothing() -> None:
     for commit in (*former, *anew):
         assert repository.add_commit(commit)
     refs = repository.list_snapshots()
-    found = judge(candidates(repository, refs, pytest.fail), RetentionPolicy(last=1), NOW)
+    found = apply_retention(load_candidates(repository, refs, pytest.fail), RetentionPolicy(last=1), NOW)
     assert {v.ref: v.reasons for v in found if v.stays} == {
         former[1].ref: ("newest", "last"),
         anew[1].ref: ("newest by its time",),
     }
     repository.commit(job="job", incarnation=0, nodes=[], now=NOW - 100 * HOUR)
-    assert rival(in_order(repository.read_commits(repository.list_snapshots())[0], NOW), NOW) is None
+    assert possibly_newer(in_order(repository.read_commits(repository.list_snapshots())[0], NOW), NOW) is None
 
 
 def test_of_very_many_a_take_names_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repositories, "MOST_BEFORE", 3)
+    monkeypatch.setattr(repositories, "MAX_PREDECESSORS", 3)
     repository = Repository.init(MemoryBackend())
     refs = [repository.commit(job="job", incarnation=0, nodes=[], now=NOW - n * HOUR).ref for n in range(9)]
     assert repository.history("job") == refs
@@ -142,5 +148,5 @@ def test_a_damaged_snapshot_keeps_its_place_within_a_second():
     first = made(0.1 / 3600)
     second = replace(made(0.6 / 3600, before=[first]), snapshot=first.snapshot[:-1] + "f")
     for damaged, whole in ((first, second), (second, first)):
-        ordered = orders([whole, stand_in(damaged.ref, [whole])])
+        ordered = orders([whole, placeholder_commit(damaged.ref, [whole])])
         assert [commit.ref for commit in ordered] == [first.ref, second.ref]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.storage.catalog.retention import Candidate, RetentionPolicy, judge
+from cw_snapshot.storage.catalog.retention import RetentionCandidate, RetentionPolicy, apply_retention
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -16,13 +16,13 @@ MONDAY = datetime(2026, 1, 5, 12, tzinfo=UTC)
 NOW = MONDAY + timedelta(days=365)
 
 
-def made(*times: datetime, job: str = "job") -> list[Candidate]:
-    return [Candidate(SnapshotRef(job, f"{number:04d}"), at) for number, at in enumerate(times)]
+def made(*times: datetime, job: str = "job") -> list[RetentionCandidate]:
+    return [RetentionCandidate(SnapshotRef(job, f"{number:04d}"), at) for number, at in enumerate(times)]
 
 
-def kept(candidates: list[Candidate], policy: RetentionPolicy) -> list[datetime]:
+def kept(candidates: list[RetentionCandidate], policy: RetentionPolicy) -> list[datetime]:
     created = {found.ref: found.created for found in candidates}
-    return [created[verdict.ref] for verdict in judge(candidates, policy, NOW) if verdict.stays]
+    return [created[verdict.ref] for verdict in apply_retention(candidates, policy, NOW) if verdict.stays]
 
 
 @pytest.mark.parametrize(
@@ -65,15 +65,15 @@ def test_the_hour_that_comes_twice() -> None:
 @pytest.mark.parametrize("policy", [RetentionPolicy(last=2), RetentionPolicy(within=timedelta(hours=1))])
 def test_a_newest_with_a_wrong_time_takes_no_other_with_it(wrong: timedelta, policy: RetentionPolicy) -> None:
     times = [MONDAY, MONDAY + timedelta(hours=1), MONDAY + timedelta(hours=2) + wrong]
-    found = judge(made(*times), policy, MONDAY + timedelta(hours=2))
+    found = apply_retention(made(*times), policy, MONDAY + timedelta(hours=2))
     assert {"0001", "0002"} <= {verdict.ref.snapshot for verdict in found if verdict.stays}
 
 
 def test_what_stays_whatever_the_rules_say() -> None:
     old, pinned, newest, broken = made(*(MONDAY + timedelta(days=day) for day in range(4)))
-    pinned = Candidate(pinned.ref, pinned.created, pinned=True)
-    broken = Candidate(broken.ref, broken.created, good=False)
-    verdicts = judge([old, pinned, newest, broken], RetentionPolicy(last=1), NOW)
+    pinned = RetentionCandidate(pinned.ref, pinned.created, pinned=True)
+    broken = RetentionCandidate(broken.ref, broken.created, good=False)
+    verdicts = apply_retention([old, pinned, newest, broken], RetentionPolicy(last=1), NOW)
     assert [(verdict.ref, verdict.reasons) for verdict in verdicts] == [
         (old.ref, ()),
         (pinned.ref, ("pinned",)),
@@ -84,7 +84,7 @@ def test_what_stays_whatever_the_rules_say() -> None:
 
 candidates = st.lists(
     st.builds(
-        Candidate,
+        RetentionCandidate,
         ref=st.builds(SnapshotRef, st.sampled_from("ab"), st.uuids().map(str)),
         created=st.datetimes(datetime(2025, 12, 1), datetime(2026, 3, 1), timezones=st.just(UTC)),
         pinned=st.booleans(),
@@ -108,9 +108,9 @@ policies = st.builds(
 
 
 @given(candidates, policies)
-def test_whatever_is_asked(found: list[Candidate], policy: RetentionPolicy) -> None:
+def test_whatever_is_asked(found: list[RetentionCandidate], policy: RetentionPolicy) -> None:
     found.sort(key=lambda candidate: candidate.ref.job)
-    verdicts = judge(found, policy, NOW)
+    verdicts = apply_retention(found, policy, NOW)
     assert sorted(verdict.ref for verdict in verdicts) == sorted(candidate.ref for candidate in found)
     stays = {verdict.ref for verdict in verdicts if verdict.stays}
     for job in "ab":
@@ -124,7 +124,7 @@ def test_whatever_is_asked(found: list[Candidate], policy: RetentionPolicy) -> N
         assert len(stays) == len(found)
     # Asked again, the same rules let nothing more go.
     rest = [candidate for candidate in found if candidate.ref in stays]
-    assert all(verdict.stays for verdict in judge(rest, policy, NOW))
+    assert all(verdict.stays for verdict in apply_retention(rest, policy, NOW))
 
 
 @given(st.lists(st.integers(0, 10**7), min_size=1, max_size=20), st.sampled_from(["last", "hourly", "daily"]))

@@ -8,18 +8,24 @@ from hypothesis import strategies as st
 from storage_doubles import Clock, FaultyBackend, MemoryBackend
 from storage_strategies import damaged, survives
 
-from cw_snapshot.storage.catalog.trash import condemn, condemned_among, decode_trash, read_trash, store_clock
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.catalog.trash import (
+    decode_trash,
+    mark_for_deletion,
+    marked_among,
+    read_trash,
+    store_clock,
+)
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, StoreFullError, TrashDamagedError
 from cw_snapshot.storage.pages import Bytes
 
-OWNER = Sealer("ab" * 16)
+OWNER = RepositoryCipher("ab" * 16)
 PACKS, MANIFESTS = [f"{number:064x}" for number in range(3)], [f"{9:064x}"]
 
 
 def entry() -> tuple[MemoryBackend, str]:
     backend = MemoryBackend(Clock())
-    condemn(backend, OWNER, timedelta(hours=24), PACKS, MANIFESTS)
+    mark_for_deletion(backend, OWNER, timedelta(hours=24), PACKS, MANIFESTS)
     return backend, backend.only("trash/")
 
 
@@ -29,15 +35,15 @@ SOUND = entry()[0].objects.popitem()[1]
 def test_round_trip() -> None:
     backend, name = entry()
     (found,) = read_trash(backend, OWNER)
-    assert (found.name, found.condemned, found.ends) == (name, 1e9, 1e9 + 86400)
+    assert (found.name, found.condemned, found.deletable_at) == (name, 1e9, 1e9 + 86400)
     assert (found.packs, found.manifests) == (frozenset(PACKS), frozenset(MANIFESTS))
     assert read_trash(backend, OWNER, known=[name]) == []
-    assert condemned_among([found], [*PACKS, "f" * 64]) == frozenset(PACKS)
+    assert marked_among([found], [*PACKS, "f" * 64]) == frozenset(PACKS)
 
 
 def test_nothing_is_condemned_by_no_entry() -> None:
     backend = MemoryBackend()
-    condemn(backend, OWNER, timedelta(), [], [])
+    mark_for_deletion(backend, OWNER, timedelta(), [], [])
     assert backend.objects == {}
 
 
@@ -52,8 +58,10 @@ def test_a_full_store_is_emptied_little_by_little() -> None:
             super().put(name, data)
 
     names = [f"{number:064x}" for number in range(1000)]
-    done = condemn(Full(backend), Sealer("ab" * 16, bytes(32)), timedelta(), names, MANIFESTS)
-    (found,) = read_trash(backend, Sealer("ab" * 16, bytes(32)))
+    done = mark_for_deletion(
+        Full(backend), RepositoryCipher("ab" * 16, bytes(32)), timedelta(), names, MANIFESTS
+    )
+    (found,) = read_trash(backend, RepositoryCipher("ab" * 16, bytes(32)))
     assert found.packs == frozenset(names[:done])
     assert done > 0
 
@@ -63,12 +71,12 @@ def test_one_that_can_not_be_read_may_name_everything() -> None:
     backend.flip(name, 30)
     (found,) = read_trash(backend, OWNER)
     assert isinstance(found.damage, TrashDamagedError)
-    assert condemned_among([found], ["f" * 64]) == ["f" * 64]
+    assert marked_among([found], ["f" * 64]) == ["f" * 64]
 
 
 def test_foreign() -> None:
     with pytest.raises(ForeignObjectError, match="trash/x"):
-        decode_trash(SOUND, "trash/x", 0.0, Sealer("cd" * 16))
+        decode_trash(SOUND, "trash/x", 0.0, RepositoryCipher("cd" * 16))
 
 
 @given(damaged(SOUND) | st.binary(max_size=300))
@@ -77,11 +85,11 @@ def test_any_bytes(data: bytes) -> None:
 
 
 def test_encrypted() -> None:
-    backend, sealer = MemoryBackend(Clock()), Sealer("ab" * 16, bytes(32))
-    condemn(backend, sealer, timedelta(), PACKS, [])
+    backend, sealer = MemoryBackend(Clock()), RepositoryCipher("ab" * 16, bytes(32))
+    mark_for_deletion(backend, sealer, timedelta(), PACKS, [])
     assert PACKS[0].encode() not in backend.objects[backend.only("trash/")]
     assert read_trash(backend, sealer)[0].packs == frozenset(PACKS)
-    assert read_trash(backend, Sealer("ab" * 16, bytes(31) + b"1"))[0].damage is not None
+    assert read_trash(backend, RepositoryCipher("ab" * 16, bytes(31) + b"1"))[0].damage is not None
 
 
 def test_the_time_of_the_store() -> None:

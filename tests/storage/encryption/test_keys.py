@@ -11,20 +11,20 @@ from storage_doubles import SMALL_CHUNKS, FaultyBackend, MemoryBackend, over, ra
 from storage_strategies import damaged, survives
 
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.documents import seal
+from cw_snapshot.storage.documents import encode_with_checksum
 from cw_snapshot.storage.encryption.keyring import Keyring
-from cw_snapshot.storage.encryption.keys import Effort, KeyFile, Passphrase, decode_key, wrap_key
+from cw_snapshot.storage.encryption.keys import Argon2Cost, KeyFile, Passphrase, decode_key, wrap_key
 from cw_snapshot.storage.errors import (
     IntegrityError,
     KeyDamagedError,
     KeyInUseError,
-    KeyNeededStillError,
     KeyNotFoundError,
+    KeyRemovalConflictError,
     UnsupportedFormatError,
     WrongKeyError,
 )
 
-QUICK = Effort(memory_kib=8, passes=1, lanes=1)
+QUICK = Argon2Cost(memory_kib=8, passes=1, lanes=1)
 OLD, NEW = Passphrase(b"old", "FILE"), Passphrase(b"new", "FILE")
 FILE = KeyFile(b"f" * 32, "FILE")
 MASTER, OWNER = b"m" * 32, "ab" * 16
@@ -85,7 +85,7 @@ def test_two_that_remove_each_others_key(backend: MemoryBackend) -> None:
             keyring(repository).remove(one, other)
 
     theirs = over(repository, FaultyBackend(backend, before=remove_ours))
-    with pytest.raises(KeyNeededStillError, match=one):
+    with pytest.raises(KeyRemovalConflictError, match=one):
         keyring(theirs).remove(other, one)
     assert backend.names("keys/") == [f"keys/{other}"]
 
@@ -138,7 +138,7 @@ def test_wrapping() -> None:
 
 
 def changed(**fields: object) -> bytes:
-    return seal(json.loads(SOUND) | fields)
+    return encode_with_checksum(json.loads(SOUND) | fields)
 
 
 def test_nothing_in_a_key_can_be_changed() -> None:

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from storage_doubles import SMALL_CHUNKS, Pieces, PieceSource, random_pages
 from storage_strategies import pieces
 
-from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE, ChunkerParams, as_pages, cut
+from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE, ChunkerParams, as_pages, find_boundaries
 from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.pipeline import Monitor, Pool
-from cw_snapshot.storage.write.batches import buffer_size, read_cuts
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
+from cw_snapshot.storage.write.batches import buffer_size, read_batches
 
 Found = list[tuple[int, bytes | int]]
 """(address, bytes of a chunk, or number of ZERO pages)."""
@@ -21,9 +21,9 @@ Found = list[tuple[int, bytes | int]]
 def cuts_of(stream: Pieces, unit_pages: int, params: ChunkerParams = SMALL_CHUNKS) -> Found:
     """All extents of a stream that is read in units of `unit_pages`; adjacent ZERO runs joined."""
     unit = unit_pages * PAGE_SIZE
-    pool = Pool(Monitor(), lambda: np.empty(buffer_size(unit, params), np.uint8), 1)
+    pool = BufferPool(PipelineMonitor(), lambda: np.empty(buffer_size(unit, params), np.uint8), 1)
     found: Found = []
-    for part in read_cuts(PieceSource(stream), PieceSource(stream).runs(), pool, params, unit):
+    for part in read_batches(PieceSource(stream), PieceSource(stream).runs(), pool, params, unit):
         chunks = iter(part.chunks())
         for start, count, zero in zip(
             part.cuts.start.tolist(), part.cuts.pages.tolist(), part.cuts.zero.tolist(), strict=True
@@ -145,9 +145,9 @@ def test_the_open_chunk_is_kept_back_unless_nothing_follows() -> None:
     pages = as_pages(np.frombuffer(random_pages(3, seed=11), np.uint8))
     addresses = np.arange(3, dtype=np.uint64) * np.uint64(PAGE_SIZE)
     params = ChunkerParams(average=1 << 20, maximum=1 << 20)  # nothing of this ends by content
-    kept = cut(pages, addresses, params, last=False)
+    kept = find_boundaries(pages, addresses, params, last=False)
     assert (len(kept.first), kept.open_from) == (0, 0)
-    closed = cut(pages, addresses, params, last=True)
+    closed = find_boundaries(pages, addresses, params, last=True)
     assert (closed.pages.tolist(), closed.open_from) == ([3], 3)
 
 

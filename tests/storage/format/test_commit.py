@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from storage_strategies import damaged, survives
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.documents import seal
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.documents import encode_with_checksum
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     BadIdentityError,
     CommitDamagedError,
@@ -30,7 +30,7 @@ from cw_snapshot.storage.format.commit import (
     new_snapshot_id,
 )
 
-OWNER = Sealer("ab" * 16)
+OWNER = RepositoryCipher("ab" * 16)
 COMMIT = Commit(
     job="job-1",
     snapshot="20261130T160742Z-1a2b3c4d",
@@ -44,7 +44,7 @@ COMMIT = Commit(
 
 
 def changed(**fields: object) -> bytes:
-    return seal(json.loads(encode_commit(COMMIT, OWNER)) | fields)
+    return encode_with_checksum(json.loads(encode_commit(COMMIT, OWNER)) | fields)
 
 
 def test_round_trip() -> None:
@@ -95,7 +95,7 @@ def test_bad_identities(value: str) -> None:
 
 def test_foreign() -> None:
     with pytest.raises(ForeignObjectError) as error:
-        decode_commit(encode_commit(COMMIT, Sealer("cd" * 16)), COMMIT.ref, OWNER)
+        decode_commit(encode_commit(COMMIT, RepositoryCipher("cd" * 16)), COMMIT.ref, OWNER)
     assert COMMIT.ref.name in error.value.message
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from storage_strategies import damaged, survives
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.documents import seal
+from cw_snapshot.storage.documents import encode_with_checksum
 from cw_snapshot.storage.errors import ConfigDamagedError, IntegrityError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.config import RepositoryConfig, decode_config, encode_config, new_config
@@ -25,7 +25,7 @@ def decode(data: bytes, master: bytes = MASTER) -> RepositoryConfig:
 
 def changed(**fields: object) -> bytes:
     """A sound config with other fields, sealed again."""
-    return seal(json.loads(encode_config(CONFIG)) | fields)
+    return encode_with_checksum(json.loads(encode_config(CONFIG)) | fields)
 
 
 def test_round_trip() -> None:

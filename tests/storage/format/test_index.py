@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from storage_doubles import indexed_pack, random_ids
 from storage_strategies import damaged, survives
 
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, IndexDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunk_ids import ids_from_list
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack, decode_index, encode_index
 from cw_snapshot.storage.format.packs import ENTRY, HEADER_SIZE
 
-OWNER = Sealer("ab" * 16)
+OWNER = RepositoryCipher("ab" * 16)
 
 
 PACKS = [indexed_pack(random_ids(5, 1), 1), indexed_pack([], 2), indexed_pack(random_ids(3, 2), 3)]
@@ -39,7 +39,7 @@ def test_the_documented_bytes() -> None:
 
 def test_of_an_encrypted_repository() -> None:
     """The salts of packs are in it: to read a chunk takes no further request."""
-    sealer = Sealer("ab" * 16, b"k" * 32)
+    sealer = RepositoryCipher("ab" * 16, b"k" * 32)
     packs = [replace(pack, salt=bytes([at]) * 32, size=pack.size + 48) for at, pack in enumerate(PACKS)]
     for pack in packs:
         pack.entries["offset"] += 32
@@ -47,7 +47,7 @@ def test_of_an_encrypted_repository() -> None:
         data = encode_index(packs, sealer)
         assert [pack.salt for pack in decode_index(data, "index/x", sealer)] == [p.salt for p in packs]
         assert data[:16] == b"CWSNSEAL" + struct.pack("<II", 1, 0)
-        inside = bytes(sealer.open(data, "index"))
+        inside = bytes(sealer.decrypt(data, "index"))
         assert inside[:40] == b"CWSNINDX" + struct.pack("<IIQ", 2, 3, 8) + bytes.fromhex("ab" * 16)
         assert inside[40 + 48 : 40 + 80] == bytes(32)
         with pytest.raises(IndexDamagedError):
@@ -61,7 +61,7 @@ def test_of_an_encrypted_repository() -> None:
 
 def test_foreign_and_newer() -> None:
     with pytest.raises(ForeignObjectError, match="index/x"):
-        decode_index(SOUND, "index/x", Sealer("cd" * 16))
+        decode_index(SOUND, "index/x", RepositoryCipher("cd" * 16))
     with pytest.raises(UnsupportedFormatError, match="index/x"):
         decode_index(SOUND[:8] + struct.pack("<I", 2) + SOUND[12:], "index/x", OWNER)
 

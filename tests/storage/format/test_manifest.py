@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from storage_doubles import extents
 from storage_strategies import damaged, survives
 
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     ForeignObjectError,
     ManifestDamagedError,
@@ -23,31 +23,31 @@ from cw_snapshot.storage.format.chunk_ids import ids_from_list
 from cw_snapshot.storage.format.manifest import (
     ZERO,
     Manifest,
-    Stream,
+    ManifestStream,
     check_stream_name,
     decode_manifest,
     encode_manifest,
     join_zero_extents,
 )
 
-OWNER = Sealer("ab" * 16)
+OWNER = RepositoryCipher("ab" * 16)
 P = 4096
 
 
-def manifest(streams: list[Stream], chunks: int = 3) -> Manifest:
+def manifest(streams: list[ManifestStream], chunks: int = 3) -> Manifest:
     ids = ids_from_list([bytes([n]) * 32 for n in range(chunks)])
     return Manifest({"pid": 7, "env": ["a=b"]}, {s.name: s for s in streams}, ids)
 
 
 SAMPLE = manifest(
     [
-        Stream(
+        ManifestStream(
             "pages/7",
             None,
             extents((10 * P, 2, 0), (12 * P, 500, ZERO), (1 << 47, 1, 1), ((1 << 64) - P, 1, 1)),
         ),
-        Stream("skeleton/core-7.img", 5000, extents((0, 2, 2))),
-        Stream("empty", 0, extents()),
+        ManifestStream("skeleton/core-7.img", 5000, extents((0, 2, 2))),
+        ManifestStream("empty", 0, extents()),
     ]
 )
 SOUND = encode_manifest(SAMPLE, OWNER)
@@ -94,7 +94,7 @@ def test_the_documented_bytes() -> None:
 
 def test_foreign_and_newer() -> None:
     with pytest.raises(ForeignObjectError, match="manifests/x"):
-        decode_manifest(SOUND, "manifests/x", Sealer("cd" * 16))
+        decode_manifest(SOUND, "manifests/x", RepositoryCipher("cd" * 16))
     with pytest.raises(UnsupportedFormatError, match="manifests/x"):
         decode(SOUND[:8] + struct.pack("<I", 2) + SOUND[12:])
     with pytest.raises(UnsupportedFormatError):
@@ -119,12 +119,12 @@ def test_foreign_and_newer() -> None:
 )
 def test_extents_that_can_not_be(name: str, rows: list[tuple[int, int, int]]) -> None:
     with pytest.raises(ManifestDamagedError, match=name):
-        decode(encode_manifest(manifest([Stream("s", None, extents(*rows))]), OWNER))
+        decode(encode_manifest(manifest([ManifestStream("s", None, extents(*rows))]), OWNER))
 
 
 @pytest.mark.parametrize(("size", "ok"), [(P + 1, True), (2 * P, True), (P, False), (0, False)])
 def test_pages_beyond_the_size(size: int, ok: bool) -> None:
-    data = encode_manifest(manifest([Stream("s", size, extents((0, 2, 0)))]), OWNER)
+    data = encode_manifest(manifest([ManifestStream("s", size, extents((0, 2, 0)))]), OWNER)
     if ok:
         assert decode(data).streams["s"].size == size
         return
@@ -208,7 +208,9 @@ def test_what_compresses_too_well_is_written_all_the_same(monkeypatch: pytest.Mo
     """Many processes with equal tables: the writer makes an object that the reader takes for no bomb."""
     monkeypatch.setattr("cw_snapshot.storage.format.manifest.PAYLOAD_ALLOWANCE", 0)
     table = extents(*((at * P, 1, ZERO) for at in range(100)))
-    found = decode(encode_manifest(manifest([Stream(str(n), None, table) for n in range(2000)]), OWNER))
+    found = decode(
+        encode_manifest(manifest([ManifestStream(str(n), None, table) for n in range(2000)]), OWNER)
+    )
     assert len(found.streams) == 2000
     spaces = {"text": " " * (1 << 20)}
     assert decode(encode_manifest(replace(SAMPLE, metadata=spaces), OWNER)).metadata == spaces

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from storage_doubles import MemoryBackend
 from storage_strategies import damaged, survives
 
-from cw_snapshot.storage.encryption.cipher import Sealer
+from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import IntegrityError, PackDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.packs import (
     ENTRY_SIZE,
@@ -24,7 +24,7 @@ from cw_snapshot.storage.format.packs import (
 )
 
 TARGET = 64 << 10
-PLAIN = Sealer("ab" * 16)
+PLAIN = RepositoryCipher("ab" * 16)
 
 
 def frames(count: int, seed: int = 0) -> list[Frame]:
@@ -45,10 +45,10 @@ def pack(content: list[Frame]) -> bytes:
 
 def named_pack(content: list[Frame]) -> tuple[str, bytes]:
     buffer = memoryview(bytearray(pack_capacity(TARGET, 4096, 64)))
-    builder = PackBuilder(buffer, PLAIN.new_pack(), target=TARGET, max_entries=64)
+    builder = PackBuilder(buffer, PLAIN.for_new_pack(), target=TARGET, max_entries=64)
     for frame in content:
         append(builder, frame)
-    digest, data = builder.seal()
+    digest, data = builder.finish()
     return digest, bytes(data)
 
 
@@ -89,12 +89,12 @@ def test_the_name_covers_all_but_the_frames() -> None:
 
 def test_a_builder_says_when_it_is_full() -> None:
     capacity = pack_capacity(TARGET, 4096, 8)
-    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.new_pack(), target=TARGET, max_entries=8)
+    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.for_new_pack(), target=TARGET, max_entries=8)
     for frame in [Frame(bytes(32), 0, 4096, bytes(1))] * 8:
         assert not builder.full
         append(builder, frame)
     assert builder.full
-    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.new_pack(), target=8192, max_entries=100)
+    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.for_new_pack(), target=8192, max_entries=100)
     append(builder, Frame(bytes(32), 0, 4096, bytes(4096)))
     assert not builder.full
     append(builder, Frame(bytes(32), 0, 4096, bytes(4096)))
@@ -103,12 +103,12 @@ def test_a_builder_says_when_it_is_full() -> None:
 
 def test_the_fullest_pack_fits_its_buffer() -> None:
     capacity = pack_capacity(target=8192, max_chunk=4096, max_entries=3)
-    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.new_pack(), target=8192, max_entries=3)
+    builder = PackBuilder(memoryview(bytearray(capacity)), PLAIN.for_new_pack(), target=8192, max_entries=3)
     for size in (4095, 4096, 4096):
         assert not builder.full
         append(builder, Frame(bytes(32), 0, 4096, bytes(size)))
     assert builder.full
-    assert len(footer(bytes(builder.seal()[1]))) == 3
+    assert len(footer(bytes(builder.finish()[1]))) == 3
 
 
 SOUND = pack(frames(5))

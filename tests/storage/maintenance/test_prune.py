@@ -36,9 +36,9 @@ from cw_snapshot.storage.encryption.keys import KeyFile
 from cw_snapshot.storage.errors import PruneRefusedError, StoreDeniedError
 from cw_snapshot.storage.format.commit import NodeManifest
 from cw_snapshot.storage.format.packs import HEADER_SIZE
-from cw_snapshot.storage.maintenance.merge_index import MOST_SMALL
+from cw_snapshot.storage.maintenance.merge_index import MAX_SMALL_INDEXES
 from cw_snapshot.storage.maintenance.repack import repack
-from cw_snapshot.storage.maintenance.stats import measure
+from cw_snapshot.storage.maintenance.stats import measure_repository
 from cw_snapshot.storage.write.broker import LocalBroker
 
 pytestmark = pytest.mark.usefixtures("clock")
@@ -247,7 +247,7 @@ def test_a_store_that_keeps_what_it_has(repository: Repository, backend: MemoryB
 
 
 def test_many_small_indexes_become_one(repository: Repository, backend: MemoryBackend, clock: Clock) -> None:
-    for seed in range(MOST_SMALL + 1):
+    for seed in range(MAX_SMALL_INDEXES + 1):
         take(repository, {"mem": [(0, random_pages(8, seed))]})
     chunks = len(repository.load_index())
     run_prune(repository)
@@ -259,7 +259,7 @@ def test_many_small_indexes_become_one(repository: Repository, backend: MemoryBa
 def test_an_index_that_is_merged_while_it_is_read(
     repository: Repository, backend: MemoryBackend, clock: Clock
 ) -> None:
-    for seed in range(MOST_SMALL + 1):
+    for seed in range(MAX_SMALL_INDEXES + 1):
         take(repository, {"mem": [(0, random_pages(8, seed))]})
     merged = []
 
@@ -326,7 +326,7 @@ def test_another_prune_that_condemns_the_other_copy(
             deleted.append(name)
             if len(deleted) == 1:
                 copies = set(repository.list_packs()) - trash.read_trash(backend, owner)[0].packs
-                trash.condemn(backend, owner, timedelta(hours=1), list(copies), [])
+                trash.mark_for_deletion(backend, owner, timedelta(hours=1), list(copies), [])
                 clock.sleep(HOUR)
 
     done = run_prune(over(repository, FaultyBackend(backend, before=interfere)))
@@ -383,7 +383,9 @@ def test_dead_before_any_write(repository: Repository, backend: MemoryBackend, c
             run_prune(repository, most_unused=0.0)
             assert sound(repository)
             assert set(repository.load_index().packs) == set(repository.list_packs())
-            assert measure(repository, threads=1).garbage_bytes == 0, "whatever was left behind is gone"
+            assert measure_repository(repository, threads=1).garbage_bytes == 0, (
+                "whatever was left behind is gone"
+            )
         else:
             assert done.deleted and done.copied_bytes and done.condemned
             return
@@ -397,5 +399,5 @@ def test_an_encrypted_repository(backend: MemoryBackend, clock: Clock) -> None:
     for _ in range(3):
         clock.sleep(DAY)
         run_prune(repository)
-    assert measure(repository, threads=1).garbage_bytes == 0
+    assert measure_repository(repository, threads=1).garbage_bytes == 0
     assert pour(repository, manifest_of(small))["mem"].pages == pages_of([(0, random_pages(30, 1))])

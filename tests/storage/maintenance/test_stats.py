@@ -3,22 +3,22 @@ from __future__ import annotations
 from storage_doubles import MemoryBackend, random_pages, take, text_pages
 
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.maintenance.stats import Usage, measure
+from cw_snapshot.storage.maintenance.stats import SpaceUsage, measure_repository
 from cw_snapshot.storage.pages import PAGE_SIZE
 
 
 def test_where_the_savings_come_from(repository: Repository, backend: MemoryBackend) -> None:
-    assert measure(repository, threads=1).total == Usage()
+    assert measure_repository(repository, threads=1).total == SpaceUsage()
     tensors, own, later = random_pages(200, 1), text_pages(40, 2), random_pages(40, 3)
     ranks = {"rank-0": [(0, tensors + bytes(10 * PAGE_SIZE))], "rank-1": [(1 << 40, tensors + own)]}
     take(repository, ranks, job="a")
     take(repository, {**ranks, "rank-0": [(0, tensors + later)]}, job="a")
     gone = take(repository, {"mem": [(0, random_pages(50, 4))]}, job="b")
     take(repository, {"mem": [(0, tensors)]}, job="b")
-    full = measure(repository, threads=2)
+    full = measure_repository(repository, threads=2)
     assert full.garbage_bytes == 0
     repository.delete_snapshot(gone.ref)
-    found = measure(repository, threads=2)
+    found = measure_repository(repository, threads=2)
     total = found.total
     assert (total.snapshots, list(found.jobs)) == (3, ["a", "b"])
     assert total.raw_bytes == (450 + 480 + 200) * PAGE_SIZE
@@ -36,6 +36,6 @@ def test_where_the_savings_come_from(repository: Repository, backend: MemoryBack
 def test_what_is_damaged_is_told(repository: Repository, backend: MemoryBackend) -> None:
     take(repository, {"mem": [(0, random_pages(20, 1))]})
     backend.flip(backend.only("manifests/"), 50)
-    found = measure(repository, threads=1)
+    found = measure_repository(repository, threads=1)
     assert len(found.problems) == 1
     assert found.total.raw_bytes == 0

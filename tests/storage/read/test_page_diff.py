@@ -12,21 +12,21 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.page_diff import (
     PageDiff,
-    Spans,
+    PageSpans,
     compare_chunks,
     compare_pages,
-    merged,
-    moved,
+    merge_spans,
     number_chunks,
+    relocate,
+    restrict,
     spans,
-    within,
 )
 from cw_snapshot.storage.read.reader import TreeReader
 
 PAGES = random_pages(60, 1)
 
 
-def stored(*streams: Pieces) -> list[Spans]:
+def stored(*streams: Pieces) -> list[PageSpans]:
     """The spans of streams that are stored as a tree each, in one repository."""
     repository = Repository.init(MemoryBackend(), chunker=SMALL_CHUNKS)
     readers = [TreeReader(repository, store(repository, {"mem": stream})) for stream in streams]
@@ -71,10 +71,10 @@ def test_pages_of_a_file_are_compared_where_they_are_in_memory() -> None:
     file, direct = stored([(0, PAGES)], [(1 << 30, PAGES)])
     split = 25 * PAGE_SIZE
     places = [(1 << 30, split), ((1 << 30) + split, len(PAGES) - split)]
-    assert compare_pages(moved(file, places), direct) == PageDiff(equal_bytes=len(PAGES))
-    apart = moved(file, [(1 << 30, split), (1 << 31, len(PAGES) - split)])
+    assert compare_pages(relocate(file, places), direct) == PageDiff(equal_bytes=len(PAGES))
+    apart = relocate(file, [(1 << 30, split), (1 << 31, len(PAGES) - split)])
     assert compare_pages(apart, direct) == PageDiff(split, 0, len(PAGES) - split, len(PAGES) - split)
-    part = within(apart, [((1 << 30) + PAGE_SIZE, PAGE_SIZE), (1 << 31, 3 * PAGE_SIZE)])
+    part = restrict(apart, [((1 << 30) + PAGE_SIZE, PAGE_SIZE), (1 << 31, 3 * PAGE_SIZE)])
     assert part.nbytes == 4 * PAGE_SIZE
     assert compare_pages(part, direct).equal_bytes == PAGE_SIZE
-    assert merged([]).nbytes == 0
+    assert merge_spans([]).nbytes == 0

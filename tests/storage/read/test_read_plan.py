@@ -11,7 +11,7 @@ from cw_snapshot.storage.read.read_plan import (
     ReadLimits,
     ZeroRun,
     find_wrong_length,
-    plan_deliveries,
+    plan_destinations,
     plan_reads,
     select_rows,
     wanted_chunks,
@@ -77,7 +77,7 @@ def test_deliveries_to_every_extent_that_wants_a_chunk() -> None:
     two = extents((7 * P, 1, 0), (9 * P, 1, 0))
     rows = select_rows(table([(0, 0, 1), (0, 1, 1), (0, 2, 1)]), np.array([0, 2]))  # chunks 2 and 0
     assert wanted_chunks([one, two]).tolist() == [0, 2]
-    found = plan_deliveries([one, two], rows, 3)
+    found = plan_destinations([one, two], rows, 3)
     assert found.bounds.tolist() == [0, 1, 4]
     assert list(zip(found.sink.tolist(), found.start.tolist(), strict=True)) == [
         (0, 0),
@@ -91,8 +91,8 @@ def test_deliveries_to_every_extent_that_wants_a_chunk() -> None:
 def test_nothing_wanted() -> None:
     empty = table([])
     assert plan_reads(empty, ReadLimits()) == []
-    assert plan_deliveries([], empty, 0).bounds.tolist() == [0]
-    assert plan_deliveries([extents((0, 1, ZERO))], empty, 0).bounds.tolist() == [0]
+    assert plan_destinations([], empty, 0).bounds.tolist() == [0]
+    assert plan_destinations([extents((0, 1, ZERO))], empty, 0).bounds.tolist() == [0]
     assert wanted_chunks([]).tolist() == []
 
 

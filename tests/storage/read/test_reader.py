@@ -43,14 +43,14 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
     StreamMissingError,
 )
-from cw_snapshot.storage.format.codec import Decompressor, Frames
-from cw_snapshot.storage.format.manifest import Manifest, ManifestRef, Stream, encode_manifest
+from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
+from cw_snapshot.storage.format.manifest import Manifest, ManifestRef, ManifestStream, encode_manifest
 from cw_snapshot.storage.interfaces import Piece
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read import reader
 from cw_snapshot.storage.read.bytes_streams import BytesSource
-from cw_snapshot.storage.read.fetch import Chunks
-from cw_snapshot.storage.read.read_plan import Deliveries, ReadLimits
+from cw_snapshot.storage.read.fetch import DecodedChunks
+from cw_snapshot.storage.read.read_plan import ChunkDestinations, ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
 
 STREAM = [(0x1000000, random_pages(150, 1) + bytes(9 * PAGE_SIZE) + text_pages(150, 2))]
@@ -61,7 +61,7 @@ def test_any_read_limits(stream: list[tuple[int, bytes]], longest: int, gap: int
     repository = Repository.init(MemoryBackend(), chunker=SMALL_CHUNKS)
     tree = TreeReader(repository, store(repository, {"mem": stream}))
     sink = PageRecorder()
-    tree.pour({"mem": sink}, threads=threads, limits=ReadLimits(longest * 1024, gap * 1024))
+    tree.restore_pages({"mem": sink}, threads=threads, limits=ReadLimits(longest * 1024, gap * 1024))
     assert sink.pages == pages_of(stream)
 
 
@@ -74,7 +74,7 @@ def test_a_shared_chunk_is_read_and_decompressed_once(
     decompressed: list[int] = []
     real = Decompressor.decompress
 
-    def counting(self: Decompressor, frames: Frames, chunks: memoryview) -> dict[int, str]:
+    def counting(self: Decompressor, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
         decompressed.extend(frames.at.tolist())
         return real(self, frames, chunks)
 
@@ -82,7 +82,7 @@ def test_a_shared_chunk_is_read_and_decompressed_once(
     counting = FaultyBackend(backend, before=lambda *call: reads.append(call))
     tree = TreeReader(over(repository, counting), ref)
     sinks = {name: PageRecorder() for name in streams}
-    tree.pour(sinks, threads=2)
+    tree.restore_pages(sinks, threads=2)
     for name, sink in sinks.items():
         assert sink.pages == pages_of(streams[name])
     assert len(decompressed) == len(tree._manifest.chunks)
@@ -96,7 +96,7 @@ def test_only_the_streams_asked_for(repository: Repository, backend: MemoryBacke
     reads: list[tuple[str, str]] = []
     counting = FaultyBackend(backend, before=lambda *call: reads.append(call))
     sink = PageRecorder()
-    TreeReader(over(repository, counting), ref).pour({"two": sink}, threads=1)
+    TreeReader(over(repository, counting), ref).restore_pages({"two": sink}, threads=1)
     assert sink.pages == pages_of(streams["two"])
     packs = {name for verb, name in reads if verb == "get_range" and name.startswith("packs/")}
     assert len(packs) < len(backend.names("packs/"))
@@ -106,7 +106,7 @@ def test_progress(repository: Repository) -> None:
     seen: list[tuple[int, int]] = []
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
     limits = ReadLimits(longest=64 << 10)
-    tree.pour({"mem": PageRecorder()}, threads=2, progress=lambda *a: seen.append(a), limits=limits)
+    tree.restore_pages({"mem": PageRecorder()}, threads=2, progress=lambda *a: seen.append(a), limits=limits)
     assert seen == sorted(seen)
     assert len(seen) > 3
     assert seen[-1] == (309 * PAGE_SIZE, 309 * PAGE_SIZE)
@@ -115,7 +115,7 @@ def test_progress(repository: Repository) -> None:
 def test_workers_are_initialised(repository: Repository) -> None:
     names: list[str] = []
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
-    tree.pour(
+    tree.restore_pages(
         {"mem": PageRecorder()},
         threads=3,
         worker_init=lambda: names.append(threading.current_thread().name),
@@ -128,7 +128,7 @@ def test_zeros_are_not_read(repository: Repository, backend: MemoryBackend) -> N
     ref = store(repository, {"mem": [(0, bytes(1000 * PAGE_SIZE))]})
     assert backend.names("packs/") == []
     sink = PageRecorder()
-    TreeReader(repository, ref).pour({"mem": sink}, threads=1)
+    TreeReader(repository, ref).restore_pages({"mem": sink}, threads=1)
     assert sink.zeros == set(range(0, 1000 * PAGE_SIZE, PAGE_SIZE))
 
 
@@ -139,7 +139,7 @@ def test_unknown_streams(repository: Repository) -> None:
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
     for call in (
         lambda: tree.read_file("other"),
-        lambda: tree.pour({"other": PageRecorder()}, threads=1),
+        lambda: tree.restore_pages({"other": PageRecorder()}, threads=1),
         lambda: tree.read_file("mem"),  # memory has no size
     ):
         with pytest.raises(StreamMissingError) as error:
@@ -168,14 +168,14 @@ def test_a_damaged_chunk_is_never_delivered(repository: Repository, backend: Mem
             backend.flip(name, at)
             sink = PageRecorder()
             with pytest.raises(ChunkDamagedError) as error:
-                TreeReader(repository, ref).pour({"mem": sink}, threads=2)
+                TreeReader(repository, ref).restore_pages({"mem": sink}, threads=2)
             assert error.value.exit_code == ExitCode.INTEGRITY
             assert name in error.value.message
             assert error.value.fields["chunk"] in error.value.message
             assert sink.pages.items() <= pages_of(STREAM).items()
             backend.flip(name, at)
     sink = PageRecorder()
-    TreeReader(repository, ref).pour({"mem": sink}, threads=2)
+    TreeReader(repository, ref).restore_pages({"mem": sink}, threads=2)
     assert sink.pages == pages_of(STREAM)
 
 
@@ -195,7 +195,7 @@ def test_lost_packs_are_named_before_the_first_page(
         TreeReader(repository, ref).check()
     sink = PageRecorder()
     with pytest.raises(kind, match=name) as error:
-        TreeReader(repository, ref).pour({"mem": sink}, threads=2)
+        TreeReader(repository, ref).restore_pages({"mem": sink}, threads=2)
     assert error.value.exit_code == ExitCode.INTEGRITY
     assert sink.pages == {}
 
@@ -209,7 +209,7 @@ def test_a_pack_that_vanishes_while_it_is_read(repository: Repository, backend: 
 
     tree = TreeReader(over(repository, FaultyBackend(backend, before=vanish)), ref)
     with pytest.raises(ObjectMissingError, match="packs/"):
-        tree.pour({"mem": PageRecorder()}, threads=2)
+        tree.restore_pages({"mem": PageRecorder()}, threads=2)
 
 
 def test_chunks_in_no_index(repository: Repository, backend: MemoryBackend) -> None:
@@ -217,7 +217,7 @@ def test_chunks_in_no_index(repository: Repository, backend: MemoryBackend) -> N
     backend.delete(backend.only("index/"))
     sink = PageRecorder()
     with pytest.raises(ChunkMissingError, match=layout.manifest_name(ref.digest)) as error:
-        TreeReader(repository, ref).pour({"mem": sink}, threads=2)
+        TreeReader(repository, ref).restore_pages({"mem": sink}, threads=2)
     assert error.value.exit_code == ExitCode.INTEGRITY
     assert sink.pages == {}
 
@@ -245,7 +245,7 @@ def test_a_manifest_that_contradicts_the_packs(repository: Repository, backend: 
     extent = good.streams["mem"].extents[0]
     bad = Manifest(
         {},
-        {"mem": Stream("mem", None, extents((0, int(extent["pages"]) + 1, 0)))},
+        {"mem": ManifestStream("mem", None, extents((0, int(extent["pages"]) + 1, 0)))},
         good._manifest.chunks,
     )
     data = encode_manifest(bad, repository.sealer)
@@ -253,7 +253,7 @@ def test_a_manifest_that_contradicts_the_packs(repository: Repository, backend: 
     backend.put(layout.manifest_name(digest), data)
     sink = PageRecorder()
     with pytest.raises(ManifestDamagedError, match="another length"):
-        TreeReader(repository, ManifestRef(digest, len(data))).pour({"mem": sink}, threads=1)
+        TreeReader(repository, ManifestRef(digest, len(data))).restore_pages({"mem": sink}, threads=1)
     assert sink.pages == {}
 
 
@@ -281,7 +281,7 @@ def test_a_wrong_key(repository: Repository) -> None:
     wrong = Repository(repository.backend, replace(repository.config, key=b"w" * 32))
     sink = PageRecorder()
     with pytest.raises(ChunkDamagedError, match="packs/") as error:
-        TreeReader(wrong, ref).pour({"mem": sink}, threads=2)
+        TreeReader(wrong, ref).restore_pages({"mem": sink}, threads=2)
     assert error.value.exit_code == ExitCode.INTEGRITY
     assert sink.pages.keys() == sink.zeros, "no page of a chunk was delivered"
 
@@ -309,7 +309,7 @@ def test_a_sink_that_fails_stops_the_pour(repository: Repository, verb: str) -> 
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
     before = set(threading.enumerate())
     with pytest.raises(Refused, match=verb):
-        tree.pour({"mem": Failing()}, threads=3)
+        tree.restore_pages({"mem": Failing()}, threads=3)
     assert set(threading.enumerate()) <= before
 
 
@@ -322,7 +322,7 @@ def test_a_store_that_fails(repository: Repository, backend: MemoryBackend) -> N
 
     tree = TreeReader(over(repository, FaultyBackend(backend, before=fail)), ref)
     with pytest.raises(StoreUnreachableError) as error:
-        tree.pour({"mem": PageRecorder()}, threads=2)
+        tree.restore_pages({"mem": PageRecorder()}, threads=2)
     assert error.value.exit_code == ExitCode.UNREACHABLE
 
 
@@ -330,7 +330,7 @@ def test_a_stream_read_twice_gives_the_same(repository: Repository) -> None:
     tree = TreeReader(repository, store(repository, {"mem": PieceSource(STREAM)}))
     for _ in range(2):
         sink = PageRecorder()
-        tree.pour({"mem": sink}, threads=2)
+        tree.restore_pages({"mem": sink}, threads=2)
         assert sink.pages == pages_of(STREAM)
 
 
@@ -348,9 +348,9 @@ def test_chunks_that_lie_together_are_one_piece(sparse: Pieces, random: Random) 
 def written(wanted: Pieces) -> Pieces:
     """What a sink gets of chunks of a page that lie in memory in this order."""
     data = memoryview(b"".join(page for _, page in wanted))
-    chunks = Chunks(data, [(row, 4096 * row, 4096 * (row + 1)) for row in range(len(wanted))])
+    chunks = DecodedChunks(data, [(row, 4096 * row, 4096 * (row + 1)) for row in range(len(wanted))])
     starts = np.array([start for start, _ in wanted], np.uint64)
-    deliveries = Deliveries(np.arange(len(wanted) + 1), np.zeros(len(wanted), np.int64), starts)
+    deliveries = ChunkDestinations(np.arange(len(wanted) + 1), np.zeros(len(wanted), np.int64), starts)
     return [(start, bytes(page)) for start, page in reader.plan_writes(chunks, deliveries).get(0, [])]
 
 

@@ -13,20 +13,20 @@ from storage_strategies import pieces
 
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ChunkDamagedError
-from cw_snapshot.storage.format.codec import Decompressor, Frames
+from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.reader import TreeReader
-from cw_snapshot.storage.read.sequential import AheadLimits, ReadAhead, plan_steps
+from cw_snapshot.storage.read.sequential import ReadAheadLimits, SequentialReader, plan_steps
 
-SMALL = AheadLimits(step=20 * PAGE_SIZE, kept=40 * PAGE_SIZE)
+SMALL = ReadAheadLimits(step=20 * PAGE_SIZE, kept=40 * PAGE_SIZE)
 
 
 def read_all(
-    repository: Repository, reader: TreeReader, unit: int, limits: AheadLimits = SMALL
+    repository: Repository, reader: TreeReader, unit: int, limits: ReadAheadLimits = SMALL
 ) -> list[Pieces]:
     """All pages of all streams, read in units of so many pages."""
     found = []
-    with ReadAhead(repository, reader, threads=2, limits=limits) as ahead:
+    with SequentialReader(repository, reader, threads=2, limits=limits) as ahead:
         for _, source in ahead.sources():
             runs: Pieces = []
             for start, nbytes in source.runs():
@@ -43,7 +43,7 @@ def read_all(
 def test_the_same_pages_in_order(streams: list[Pieces], unit: int, step: int, kept: int) -> None:
     repository = Repository.init(MemoryBackend(), chunker=SMALL_CHUNKS)
     tree = TreeReader(repository, store(repository, {f"s/{n}": stream for n, stream in enumerate(streams)}))
-    limits = AheadLimits(step=step * PAGE_SIZE, kept=kept * PAGE_SIZE)
+    limits = ReadAheadLimits(step=step * PAGE_SIZE, kept=kept * PAGE_SIZE)
     found = read_all(repository, tree, unit, limits)
     assert [pages_of(stream) for stream in found] == [pages_of(stream) for stream in streams]
 
@@ -54,7 +54,7 @@ def test_steps(order: list[int], step: int, kept: int) -> None:
     sizes = np.arange(1, 32)
     held: set[int] = set()
     at = 0
-    for found in plan_steps(np.array(order, dtype=np.int64), sizes, AheadLimits(step, kept)):
+    for found in plan_steps(np.array(order, dtype=np.int64), sizes, ReadAheadLimits(step, kept)):
         assert not held & set(found.fetch), "nothing is read that is held"
         held |= set(found.fetch)
         assert sum(sizes[number] for number in found.fetch) < step + sizes[-1]
@@ -73,7 +73,7 @@ def test_each_chunk_is_decompressed_once(repository: Repository, monkeypatch: py
     decompressed: Counter[bytes] = Counter()
     real = Decompressor.decompress
 
-    def counting(self: Decompressor, frames: Frames, chunks: memoryview) -> dict[int, str]:
+    def counting(self: Decompressor, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
         ends = (frames.at + frames.stored).tolist()
         decompressed.update(
             bytes(frames.data[at:end]) for at, end in zip(frames.at.tolist(), ends, strict=True)
@@ -82,7 +82,7 @@ def test_each_chunk_is_decompressed_once(repository: Repository, monkeypatch: py
 
     monkeypatch.setattr(Decompressor, "decompress", counting)
     tree = TreeReader(repository, ref)
-    limits = AheadLimits(step=20 * PAGE_SIZE, kept=150 * PAGE_SIZE)
+    limits = ReadAheadLimits(step=20 * PAGE_SIZE, kept=150 * PAGE_SIZE)
     assert read_all(repository, tree, 32, limits) == [[(n << 40, stream)] for n in range(3)]
     assert len(decompressed) > 10 and set(decompressed.values()) == {1}
 

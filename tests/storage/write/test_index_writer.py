@@ -79,7 +79,7 @@ def test_few_objects_cover_most_of_a_large_take(repository: Repository, backend:
     packs = [indexed_pack([chunk], number) for number, chunk in enumerate(random_ids(3200))]
     indexes = IndexWriter(backend, repository.sealer, least=2 * packs[0].size)
     for pack in packs:
-        indexes.stored(pack)
+        indexes.add_pack(pack)
     assert len(repository.list_indexes()) <= 32
     assert len(repository.load_index().packs) >= 0.8 * len(packs)
     assert {backend.objects[name][84:88] for name in backend.names("index/")} == {b"\xff" * 4}, "the hint"

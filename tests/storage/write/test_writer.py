@@ -38,7 +38,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.writer import WriterSizes, WriteStats, share_memory
+from cw_snapshot.storage.write.writer import WriterSizes, WriteStats, divide_memory
 
 # --- round trips ------------------------------------------------------------------------------
 
@@ -207,18 +207,18 @@ def test_a_broker_that_answers_nonsense(repository: Repository, backend: MemoryB
 
 
 def test_the_budget_is_shared() -> None:
-    counts = share_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=64)
+    counts = divide_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=64)
     assert (counts.batches, counts.packs) == (15, 7)
-    counts = share_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=2)
+    counts = divide_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=2)
     assert (counts.batches, counts.packs) == (8, 10)
     with pytest.raises(MemoryBudgetError) as error:
-        share_memory(64 << 20, WriterSizes(), ChunkerParams(), 1)
+        divide_memory(64 << 20, WriterSizes(), ChunkerParams(), 1)
     assert error.value.exit_code == ExitCode.USAGE
     assert "64 MiB" in error.value.message
     needed = error.value.fields["needed"]
-    assert share_memory(needed << 20, WriterSizes(), ChunkerParams(), 1).batches >= 2
+    assert divide_memory(needed << 20, WriterSizes(), ChunkerParams(), 1).batches >= 2
     with pytest.raises(MemoryBudgetError):
-        share_memory((needed - 1) << 20, WriterSizes(), ChunkerParams(), 1)
+        divide_memory((needed - 1) << 20, WriterSizes(), ChunkerParams(), 1)
 
 
 def test_a_slow_store_stops_the_reading(repository: Repository) -> None:

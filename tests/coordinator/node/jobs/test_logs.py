@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
 from cw_snapshot.coordinator.node.jobs import logs as job_logs
 from cw_snapshot.coordinator.node.jobs.logs import (
+    LinePrefixer,
     LogBlock,
-    Prefixer,
     follow,
     read_to_present_end,
     tail_offset,
@@ -66,7 +66,7 @@ def test_a_node_that_does_not_answer_is_asked_again() -> None:
 
 
 def test_whole_lines_with_their_source() -> None:
-    prefixer = Prefixer(["n1", "n10"])
+    prefixer = LinePrefixer(["n1", "n10"])
     assert prefixer.lines("n1", b"a\nb") == b"n1  | a\n"
     assert prefixer.lines("n10", b"c\n") == b"n10 | c\n"
     assert prefixer.lines("n1", b"d\n") == b"n1  | bd\n"

@@ -11,16 +11,16 @@ import pytest
 
 from cw_snapshot.coordinator.node.operations import calibration as machine
 from cw_snapshot.snapshot.cost import calibration
-from cw_snapshot.snapshot.cost.predict import Pace
+from cw_snapshot.snapshot.cost.predict import Calibration
 from cw_snapshot.snapshot.kernel import procfs
 
-SLOW = Pace(
+SLOW = Calibration(
     page_seconds=9e-8, byte_seconds=9e-10, look_seconds=9e-6, cores=calibration.cores(), measured=True
 )
 
 
 @pytest.fixture
-def measured(monkeypatch: pytest.MonkeyPatch) -> list[Pace]:
+def measured(monkeypatch: pytest.MonkeyPatch) -> list[Calibration]:
     """What the next measurements find, the next one last."""
     found = [replace(SLOW, page_seconds=5e-8, look_seconds=20e-6), SLOW]
     monkeypatch.setattr(calibration, "measure", found.pop)
@@ -28,13 +28,15 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> list[Pace]:
 
 
 def test_it_is_kept_for_a_while(
-    tmp_path: Path, measured: list[Pace], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, measured: list[Calibration], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert machine.pace(tmp_path / "state") == SLOW
-    assert machine.pace(tmp_path / "state") == SLOW
+    assert machine.current_calibration(tmp_path / "state") == SLOW
+    assert machine.current_calibration(tmp_path / "state") == SLOW
     assert len(measured) == 1
     monkeypatch.setattr(machine, "AGAIN_AFTER_SECONDS", 0.0)
-    assert machine.pace(tmp_path / "state") == replace(SLOW, page_seconds=5e-8)  # the best of both
+    assert machine.current_calibration(tmp_path / "state") == replace(
+        SLOW, page_seconds=5e-8
+    )  # the best of both
     assert not measured
 
 
@@ -44,11 +46,11 @@ def test_the_first_measurements_follow_each_other_soon(
     """So that one busy moment does not rule the predictions of ten minutes."""
     monkeypatch.setattr(calibration, "measure", lambda: SLOW)
     path = tmp_path / "machine.json"
-    machine.pace(tmp_path)
+    machine.current_calibration(tmp_path)
     for seconds, count in ((4, 1), (6, 2), (6, 2), (21, 3), (81, 4), (321, 5), (601, 6)):
         document = json.loads(path.read_text())
         path.write_text(json.dumps({**document, "at": since_boot() - seconds}))
-        machine.pace(tmp_path)
+        machine.current_calibration(tmp_path)
         assert json.loads(path.read_text())["count"] == count, seconds
 
 
@@ -58,9 +60,9 @@ def since_boot() -> float:
 
 @pytest.mark.parametrize("spoilt", ["boot", "cores", "schema", "text", "field"])
 def test_it_is_measured_anew(
-    tmp_path: Path, measured: list[Pace], monkeypatch: pytest.MonkeyPatch, spoilt: str
+    tmp_path: Path, measured: list[Calibration], monkeypatch: pytest.MonkeyPatch, spoilt: str
 ) -> None:
-    machine.pace(tmp_path)
+    machine.current_calibration(tmp_path)
     path = tmp_path / "machine.json"
     document = json.loads(path.read_text())
     if spoilt == "boot":
@@ -72,31 +74,31 @@ def test_it_is_measured_anew(
     else:
         document["schema"] = "another"
     path.write_text("{" if spoilt == "text" else json.dumps(document))
-    assert machine.pace(tmp_path).page_seconds == 5e-8
+    assert machine.current_calibration(tmp_path).page_seconds == 5e-8
 
 
 def test_a_state_directory_that_is_full(
-    tmp_path: Path, measured: list[Pace], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, measured: list[Calibration], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(machine, "write_json", full)
-    assert machine.pace(tmp_path) == SLOW
+    assert machine.current_calibration(tmp_path) == SLOW
 
 
 def test_where_nothing_can_be_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refused() -> Pace:
+    def refused() -> Calibration:
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
     monkeypatch.setattr(calibration, "measure", refused)
-    assert not machine.pace(tmp_path).measured
+    assert not machine.current_calibration(tmp_path).measured
     assert not (tmp_path / "machine.json").exists()
 
 
 def test_a_measurement() -> None:
     """Of this machine, whatever it is: between a tenth and a hundred times of the usual."""
-    found, usual = calibration.measure(), Pace()
+    found, usual = calibration.measure(), Calibration()
     for name in ("page_seconds", "byte_seconds", "look_seconds"):
         assert getattr(usual, name) / 10 < getattr(found, name) < 100 * getattr(usual, name), name
     assert found.measured

@@ -10,7 +10,7 @@ import pytest
 from cw_snapshot.coordinator.node.operations import cleanup
 from cw_snapshot.coordinator.node.operations.cleanup import find_leftovers, recover_dead_operations
 from cw_snapshot.snapshot import guard, work_folder
-from cw_snapshot.snapshot.guard import JobHarmedError, RepairKilledError, TreeBusyError, refuse_overlap
+from cw_snapshot.snapshot.guard import JobHarmedError, RepairKilledError, TreeBusyError, check_no_overlap
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import find
 from cw_snapshot.snapshot.work_folder import WorkFolder, abandoned_folders
@@ -38,7 +38,7 @@ def putting_right(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None
     def fails(_: Path) -> None:
         raise error
 
-    monkeypatch.setattr(guard, "put_right", fails)
+    monkeypatch.setattr(guard, "repair_job", fails)
 
 
 def test_harm_to_another_job_is_only_told(
@@ -85,9 +85,9 @@ def test_no_take_of_a_tree_that_a_dead_one_left_stopped(left: Path) -> None:
     tree = find(os.getpid())
     (left / "guard").write_text(f"cw-guard 1\ntake\nroot {os.getpid()} 1\n")
     with pytest.raises(TreeBusyError):
-        refuse_overlap(tree)
+        check_no_overlap(tree)
     (left / "guard").write_text(f"cw-guard 1\ntake\nroot {os.getpid()} 1\nwent\n")
-    refuse_overlap(tree)
+    check_no_overlap(tree)
 
 
 def test_nobody_repairs_beside_a_living_guard(left: Path) -> None:

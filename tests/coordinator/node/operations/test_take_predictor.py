@@ -5,15 +5,18 @@ from __future__ import annotations
 from cw_snapshot.coordinator.node.operations.take_predictor import collapsed
 from cw_snapshot.coordinator.open_repository import repository_name
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.snapshot.cost.collapse import Candidate
-from cw_snapshot.snapshot.cost.predict import ForkSize, JobFacts
+from cw_snapshot.snapshot.cost.collapse import CollapseCandidate
+from cw_snapshot.snapshot.cost.predict import ForkSize, TreeSize
 
 FORKS = (ForkSize(small_pages=2000, huge_pages=1, pid=7), ForkSize(small_pages=100, huge_pages=0, pid=8))
-FACTS = JobFacts(2, 2, 10, 0, 60, FORKS, private_bytes=9 << 20, shared_bytes=0, carried_bytes=0)
+FACTS = TreeSize(2, 2, 10, 0, 60, FORKS, private_bytes=9 << 20, shared_bytes=0, carried_bytes=0)
 
 
 def test_small_pages_become_huge_ones() -> None:
-    after = collapsed(FACTS, [Candidate(7, 0, 512), Candidate(7, 2 << 20, 500), Candidate(9, 0, 400)])
+    after = collapsed(
+        FACTS,
+        [CollapseCandidate(7, 0, 512), CollapseCandidate(7, 2 << 20, 500), CollapseCandidate(9, 0, 400)],
+    )
     assert after.forks[0] == ForkSize(small_pages=2000 - 1012, huge_pages=3, pid=7)
     assert after.forks[1] == FORKS[1]
     # What was not there is there afterwards.

@@ -17,22 +17,28 @@ from hypothesis import strategies as st
 
 from cw_snapshot.cli.status_page.page import render
 from cw_snapshot.coordinator.inspect import remote_status
-from cw_snapshot.coordinator.inspect.overview import overview
-from cw_snapshot.coordinator.policy.jobs.discovery import movable_jobs, running_jobs
-from cw_snapshot.coordinator.policy.jobs.recoverable_takes import CachedTakes
-from cw_snapshot.coordinator.policy.jobs.state import JobMemory, Memory, Story, Task
-from cw_snapshot.coordinator.policy.metrics import Metrics
-from cw_snapshot.coordinator.policy.runner import Runner
-from cw_snapshot.coordinator.policy.schedule.clocks import Now
-from cw_snapshot.coordinator.policy.schedule.due import Outcome, Past, Timing, Watched, Why
+from cw_snapshot.coordinator.inspect.overview import read_overview
+from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs, running_jobs
+from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
+from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.policy.runner import PolicyRunner
+from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import (
+    JobTiming,
+    LastRun,
+    RunOutcome,
+    RunReason,
+    ScheduledJob,
+)
 from cw_snapshot.coordinator.policy.timetable import Timetable
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobs
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record, now_text
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.slurm_allocation import Ends
-from cw_snapshot.coordinator.state import make_private
+from cw_snapshot.coordinator.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.launch import Launched
+from cw_snapshot.snapshot.launch import LaunchedTree
 from tests.coordinator.policy.test_runner import World
 
 POLICY = """\
@@ -51,20 +57,22 @@ ODD = PLAIN | st.lists(PLAIN, max_size=1) | st.dictionaries(st.just("slurm.job")
 PLACES = [
     *(("jobs/odd/job.json", name) for name in JobRecord.__slots__),
     *(("policy/jobs/odd.json", name) for name in ("runs", "story", "wall", "boot")),
-    *(("policy/jobs/odd.json", "story", name) for name in asdict(Story())),
-    *(("policy/jobs/odd.json", "runs", "take", name) for name in Past._fields),
+    *(("policy/jobs/odd.json", "story", name) for name in asdict(JobStats())),
+    *(("policy/jobs/odd.json", "runs", "take", name) for name in LastRun._fields),
     *(("operations/x-take-1/operation.json", name) for name in ("job", "outcome", "begun")),
 ]
 
 
 def populate(state: Path) -> None:
-    ours = Launched(os.getpid(), procfs.read_stat(os.getpid()).starttime, None)  # type: ignore[arg-type]
+    ours = LaunchedTree(os.getpid(), procfs.read_stat(os.getpid()).starttime, None)  # type: ignore[arg-type]
     for job in ("first", "odd", "then"):
         made = new_record(job, 0, ours, root=1, command=[], folder="/", log="/none", status=state / "none")
         JobStore(state).save(made)
-    now = Now.read()
-    Memory(state, "this boot").save("odd", JobMemory({Task.TAKE: Past(0, now.wall, now.ticks)}), now)
-    take = make_private(state / "operations/x-take-1")
+    now = Instant.now()
+    StateStore(state, "this boot").save(
+        "odd", PolicyJobState({PolicyTask.TAKE: LastRun(0, now.wall, now.ticks)}), now
+    )
+    take = make_private_dir(state / "operations/x-take-1")
     record = {"job": "odd", "kind": "take", "outcome": "ok", "begun": now_text()}
     (take / "operation.json").write_text(json.dumps(record))
     (take / "recoverable.json").write_text('{"snapshot": "S"}')
@@ -91,15 +99,18 @@ def test_the_other_jobs_are_taken_counted_and_shown(place: tuple[str, ...], valu
     with tempfile.TemporaryDirectory() as folder:
         populate(state := Path(folder))
         spoil(state / place[0], [*place[1:]], value)
-        world, metrics = World(state), Metrics(state / "x.prom", recoverable=CachedTakes(state).newest)
+        world, metrics = (
+            World(state),
+            PolicyMetrics(state / "x.prom", recoverable=RecoverableTakes(state).newest),
+        )
         world.file.write_text(POLICY)
 
-        async def test(runner: Runner) -> None:
-            runner.around.find_jobs = partial(running_jobs, Settings(state), ends=Ends(ask))
+        async def test(runner: PolicyRunner) -> None:
+            runner.around.find_jobs = partial(running_jobs, Settings(state), ends=AllocationEndTimes(ask))
             runner.around.metrics = metrics.update
             for _ in range(3):
-                await runner._look_once()
-            runner._tables[Task.TAKE].notice(Now.read())
+                await runner._poll_once()
+            runner._tables[PolicyTask.TAKE].notice(Instant.now())
             runner._woken.set()
             await world.until(lambda: {"first", "then"} <= {job for job, _ in world.begun})
 
@@ -108,8 +119,8 @@ def test_the_other_jobs_are_taken_counted_and_shown(place: tuple[str, ...], valu
         assert not [line for line in world.told if line.startswith(("jobs can't", "metrics can't"))]
         assert 'job_id="then"' in (state / "x.prom").read_text()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(remote_status, "within", lambda *_: ([], ""))  # it would fork
-            assert b"then" in render(overview(Settings(state), timedelta(seconds=1)))
+            patch.setattr(remote_status, "collect_with_timeout", lambda *_: ([], ""))  # it would fork
+            assert b"then" in render(read_overview(Settings(state), timedelta(seconds=1)))
 
 
 @settings(max_examples=40, deadline=None, derandomize=True)
@@ -117,21 +128,23 @@ def test_the_other_jobs_are_taken_counted_and_shown(place: tuple[str, ...], valu
 def test_the_other_jobs_are_healed(field: str, value: Any) -> None:
     with tempfile.TemporaryDirectory() as folder:
         for job in ("odd", "then"):
-            ClusterJobs(Path(folder)).save(ClusterJob(job, 0, ["n1"], [], now_text()))
+            ClusterJobStore(Path(folder)).save(ClusterJob(job, 0, ["n1"], [], now_text()))
         spoil(next(path for path in Path(folder).rglob("*.json") if "odd" in str(path)), [field], value)
-        found = movable_jobs(Settings(Path(folder)), {})
+        found = healable_jobs(Settings(Path(folder)), {})
         assert "then" in [job.id for job in found]
         assert all(isinstance(label, str) for job in found for label in job.labels.values())
 
 
 def test_a_take_after_a_notice_is_tried_until_the_grace_ends() -> None:
     table, tries = Timetable(1), []
-    table.watch({"a": Watched("a", 0, 0.0, Timing(on_notice=True), grace=60.0)}, {}, Now(0.0, 0.0))
+    table.set_jobs(
+        {"a": ScheduledJob("a", 0, 0.0, JobTiming(on_notice=True), grace=60.0)}, {}, Instant(0.0, 0.0)
+    )
     for first in (100, 1000):
-        table.notice(Now(first, first))
-        for now in (Now(second, second) for second in range(first, first + 500)):
+        table.notice(Instant(first, first))
+        for now in (Instant(second, second) for second in range(first, first + 500)):
             for start in table.start_due(now):
-                tries += [now.ticks - first] * (start.why is Why.NOTICE)
-                table.ended("a", Outcome.FAILED, now)
+                tries += [now.ticks - first] * (start.why is RunReason.NOTICE)
+                table.finish_run("a", RunOutcome.FAILED, now)
         assert tries == [0, 1, 2, 3, *range(4, 65, 5)]
         tries.clear()

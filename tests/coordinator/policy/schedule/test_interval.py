@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.policy.schedule.interval import best, choose, cost
+from cw_snapshot.coordinator.policy.schedule.interval import choose_interval, daly_interval, lost_fractions
 
 HOUR = 3600.0
 
 
 def chosen(pause: float | None, durable: float = 10.0, nodes: int = 1) -> tuple[float, str]:
-    found = choose(
+    found = choose_interval(
         pause=pause, durable=durable, mtbf_per_node=50_000 * HOUR, nodes=nodes, least=600, most=2 * HOUR
     )
     return found.seconds, found.why
@@ -19,15 +19,15 @@ def chosen(pause: float | None, durable: float = 10.0, nodes: int = 1) -> tuple[
 
 def test_known_numbers() -> None:
     """Worked out by hand: a pause of 15 s, a failure of a node in 50 000 h."""
-    assert round(best(15, 50_000 * HOUR / 64) / 60) == 153
-    assert round(best(15, 50_000 * HOUR / 1024) / 60) == 38
+    assert round(daly_interval(15, 50_000 * HOUR / 64) / 60) == 153
+    assert round(daly_interval(15, 50_000 * HOUR / 1024) / 60) == 38
 
 
 @settings(max_examples=100, deadline=None)
 @given(pause=st.floats(0.01, 100), mtbf=st.floats(1e5, 1e9), other=st.floats(0.05, 20))
 def test_no_other_interval_costs_less(pause: float, mtbf: float, other: float) -> None:
-    ideal = best(pause, mtbf)
-    assert sum(cost(ideal, pause, mtbf)) <= sum(cost(ideal * other, pause, mtbf)) * 1.01
+    ideal = daly_interval(pause, mtbf)
+    assert sum(lost_fractions(ideal, pause, mtbf)) <= sum(lost_fractions(ideal * other, pause, mtbf)) * 1.01
 
 
 def test_what_the_user_allows_and_the_store_needs() -> None:

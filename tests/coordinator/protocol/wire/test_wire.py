@@ -14,8 +14,8 @@ from grpc_tools import protoc
 
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import frames, remote_errors
-from cw_snapshot.coordinator.protocol.wire.broker import BrokerGoneError, WireBroker, answer
-from cw_snapshot.coordinator.protocol.wire.frames import Frames
+from cw_snapshot.coordinator.protocol.wire.broker import BrokerGoneError, WireBroker, answer_claim
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import ExitCode, InternalError
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES
@@ -41,7 +41,7 @@ def _text(descriptor: descriptor_pb2.FileDescriptorProto) -> list[str]:
 
 
 def test_frames() -> None:
-    one, other = map(Frames, socket.socketpair())
+    one, other = map(FramedSocket, socket.socketpair())
     sent = [wire.FromNode(vote=wire.Vote(epoch=n, phase="stop", yes=True)) for n in range(100)]
     thread = threading.Thread(target=lambda: [one.send(message) for message in sent] and one.end())
     thread.start()
@@ -57,13 +57,13 @@ def test_a_frame_that_ends_in_its_middle_is_an_end(data: bytes) -> None:
     near, far = socket.socketpair()
     near.sendall(data)
     near.close()
-    assert Frames(far).receive(wire.FromNode()) is None
+    assert FramedSocket(far).receive(wire.FromNode()) is None
 
 
 def test_a_frame_of_the_largest_size_is_not_waited_for() -> None:
     near, far = socket.socketpair()
-    near.sendall((frames.LONGEST + 1).to_bytes(4, "little"))
-    assert Frames(far).receive(wire.FromNode()) is None
+    near.sendall((frames.MAX_MESSAGE_BYTES + 1).to_bytes(4, "little"))
+    assert FramedSocket(far).receive(wire.FromNode()) is None
 
 
 def test_an_error_over_the_wire() -> None:
@@ -87,7 +87,7 @@ class Broker:
 
 def test_claims() -> None:
     def send(message: wire.FromNode) -> None:
-        node.answered(answer(Broker(), message.claim))
+        node.deliver(answer_claim(Broker(), message.claim))
 
     node = WireBroker(send)
     ids = [bytes([n]) * ID_BYTES for n in range(4)]
@@ -109,7 +109,7 @@ def test_who_waits_for_a_claim_is_told_that_nobody_will_answer() -> None:
     waiting = threading.Thread(target=claim)
     waiting.start()
     asked.wait(5)
-    node.gone()
+    node.disconnect()
     waiting.join(5)
     assert len(errors) == 1
     with pytest.raises(BrokerGoneError):

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.records.operations.take_history import (
     ASSUMED_RATE_OF_CORE,
     PastTake,
     past_takes,
-    rates,
+    predict_rates,
 )
 
 MIB = 1 << 20
@@ -25,7 +25,7 @@ def past(
 
 
 def test_without_history() -> None:
-    found = rates([], "llama", "/r", 4)
+    found = predict_rates([], "llama", "/r", 4)
     assert found.bytes_per_second == 4 * ASSUMED_RATE_OF_CORE
     assert found.source.startswith("assumed")
     assert (found.stored_share, found.pause_factor) == (None, 1.0)
@@ -33,29 +33,29 @@ def test_without_history() -> None:
 
 def test_the_job_tells_more_than_others() -> None:
     takes = [past("other", seconds=1.0), past(seconds=4.0), past(seconds=2.0), past(seconds=2.0)]
-    found = rates(takes, "llama", "/r", 4)
+    found = predict_rates(takes, "llama", "/r", 4)
     assert found.source == "earlier takes of this job"
     assert found.bytes_per_second == 500 * MIB  # the median
     assert found.stored_share == 0.25
-    found = rates(takes, "new", "/r", 4)
+    found = predict_rates(takes, "new", "/r", 4)
     assert found.source == "earlier takes into this repository"
     assert found.bytes_per_second == 500 * MIB
     assert found.stored_share is None  # other jobs' content says nothing
-    assert rates(takes, "new", "/elsewhere", 4).source.startswith("assumed")
-    assert rates(takes, "llama", "/elsewhere", 4).source.startswith("assumed")
+    assert predict_rates(takes, "new", "/elsewhere", 4).source.startswith("assumed")
+    assert predict_rates(takes, "llama", "/elsewhere", 4).source.startswith("assumed")
 
 
 def test_small_takes_tell_nothing_of_a_large_one() -> None:
     """What they take does not grow with the memory."""
     small = PastTake("llama", "/r", MIB, MIB // 2, 0.5, 1.0)
-    found = rates([small] * 3, "llama", "/r", 1)
+    found = predict_rates([small] * 3, "llama", "/r", 1)
     assert (found.bytes_per_second, found.stored_share) == (ASSUMED_RATE_OF_CORE, 0.5)
-    assert rates([small, small, past()], "llama", "/r", 1).bytes_per_second == 500 * MIB
+    assert predict_rates([small, small, past()], "llama", "/r", 1).bytes_per_second == 500 * MIB
 
 
 def test_only_the_newest_count() -> None:
     takes = [past(seconds=1.0)] * 5 + [past(seconds=100.0)] * 20
-    assert rates(takes, "llama", "/r", 1).bytes_per_second == 1000 * MIB
+    assert predict_rates(takes, "llama", "/r", 1).bytes_per_second == 1000 * MIB
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ def test_only_the_newest_count() -> None:
 )
 def test_pauses_that_were_longer_than_the_model(ratios: list[float | None], factor: float) -> None:
     takes = [past(ratio=ratio) for ratio in ratios]
-    assert rates(takes, "llama", "/r", 1).pause_factor == pytest.approx(factor)
-    assert rates(takes, "other", "/r", 1).pause_factor == 1.0
+    assert predict_rates(takes, "llama", "/r", 1).pause_factor == pytest.approx(factor)
+    assert predict_rates(takes, "other", "/r", 1).pause_factor == 1.0
 
 
 def write(state: Path, name: str, record: Any) -> None:
@@ -104,7 +104,7 @@ def test_reading_the_records(tmp_path: Path) -> None:
 
 
 def test_how_fast_gpu_memory_was_copied(tmp_path: Path) -> None:
-    assert rates([], "a", "/r", 1).gpu_seconds_per_byte == pytest.approx(0.5e-9)
+    assert predict_rates([], "a", "/r", 1).gpu_seconds_per_byte == pytest.approx(0.5e-9)
     parts = {"locked": 1.0, "held": 4.0, "shadowed": 4.5, "went": 5.5}
     result = {
         "pause_seconds": 5.5,
@@ -118,7 +118,7 @@ def test_how_fast_gpu_memory_was_copied(tmp_path: Path) -> None:
         "1-take-a",
         {"kind": "take", "outcome": "ok", "job": "a", "repository": "/r", "result": result},
     )
-    found = rates(list(past_takes(tmp_path)), "b", "/r", 1)
+    found = predict_rates(list(past_takes(tmp_path)), "b", "/r", 1)
     assert found.gpu_seconds_per_byte == pytest.approx(4e-9)
     assert found.source.startswith("assumed"), "a small take"
 
@@ -134,4 +134,4 @@ def test_what_nccl_added_to_a_pause_is_expected_again_of_that_job(tmp_path: Path
     }
     record = {"kind": "take", "outcome": "ok", "job": "a", "repository": "/r", "result": result}
     write(tmp_path, "1-take-a", record)
-    assert [rates(list(past_takes(tmp_path)), job, "/r", 1).nccl_seconds for job in "ab"] == [23, 0]
+    assert [predict_rates(list(past_takes(tmp_path)), job, "/r", 1).nccl_seconds for job in "ab"] == [23, 0]

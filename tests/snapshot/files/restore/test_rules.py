@@ -7,9 +7,9 @@ from itertools import product
 
 import pytest
 
-from cw_snapshot.snapshot.files.kinds import Kind, kind_of
-from cw_snapshot.snapshot.files.records import FileRecord, lead
-from cw_snapshot.snapshot.files.restore.rules import Act, FileNow, FilePolicy, decide
+from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
+from cw_snapshot.snapshot.files.records import FileRecord, primary_record
+from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 
 READ = FileRecord(1, "/data", flags=0, pos=0, size=100, mode=0o100644, mtime_ns=5, digest="d")
 LIBRARY = replace(READ, path="/lib.so", build_id="aa", digest="")
@@ -18,76 +18,76 @@ APPEND = replace(WRITE, flags=0o2001)
 MAPPED = replace(READ, mapped=True)
 CARRIED = replace(MAPPED, carried="file/0")
 
-SAME = FileNow(True, 100, 0o100644, 5, "", True)
+SAME = CurrentFile(True, 100, 0o100644, 5, "", True)
 TOUCHED = replace(SAME, mtime_ns=6)
 GROWN = replace(TOUCHED, size=150)
 OVERWRITTEN = replace(TOUCHED, same_prefix=False)
 UNKNOWN = replace(TOUCHED, same_prefix=None)
-GONE = FileNow(exists=False)
+GONE = CurrentFile(exists=False)
 
 
 @pytest.mark.parametrize(
     ("record", "now", "act"),
     [
-        (READ, SAME, Act.USE),
-        (READ, TOUCHED, Act.USE),
-        (READ, OVERWRITTEN, Act.REFUSE),
-        (READ, UNKNOWN, Act.REFUSE),
-        (READ, GROWN, Act.REFUSE),
-        (READ, GONE, Act.REFUSE),
-        (READ, replace(SAME, mode=0o100600), Act.REFUSE),
-        (LIBRARY, replace(TOUCHED, build_id="aa"), Act.USE),
-        (LIBRARY, replace(SAME, build_id="bb"), Act.REFUSE),
-        (APPEND, GROWN, Act.APPEND),
-        (APPEND, replace(SAME, size=10), Act.APPEND),
-        (APPEND, GONE, Act.REFUSE),
-        (APPEND, replace(GROWN, mode=0o100600), Act.REFUSE),
-        (WRITE, SAME, Act.USE),
-        (WRITE, TOUCHED, Act.USE),
-        (WRITE, GROWN, Act.REFUSE),
-        (WRITE, OVERWRITTEN, Act.REFUSE),
-        (MAPPED, replace(SAME, same_prefix=None), Act.REFUSE),
-        (MAPPED, SAME, Act.USE),
-        (CARRIED, GONE, Act.CREATE),
-        (CARRIED, OVERWRITTEN, Act.REFUSE),
+        (READ, SAME, FileAction.USE),
+        (READ, TOUCHED, FileAction.USE),
+        (READ, OVERWRITTEN, FileAction.REFUSE),
+        (READ, UNKNOWN, FileAction.REFUSE),
+        (READ, GROWN, FileAction.REFUSE),
+        (READ, GONE, FileAction.REFUSE),
+        (READ, replace(SAME, mode=0o100600), FileAction.REFUSE),
+        (LIBRARY, replace(TOUCHED, build_id="aa"), FileAction.USE),
+        (LIBRARY, replace(SAME, build_id="bb"), FileAction.REFUSE),
+        (APPEND, GROWN, FileAction.APPEND),
+        (APPEND, replace(SAME, size=10), FileAction.APPEND),
+        (APPEND, GONE, FileAction.REFUSE),
+        (APPEND, replace(GROWN, mode=0o100600), FileAction.REFUSE),
+        (WRITE, SAME, FileAction.USE),
+        (WRITE, TOUCHED, FileAction.USE),
+        (WRITE, GROWN, FileAction.REFUSE),
+        (WRITE, OVERWRITTEN, FileAction.REFUSE),
+        (MAPPED, replace(SAME, same_prefix=None), FileAction.REFUSE),
+        (MAPPED, SAME, FileAction.USE),
+        (CARRIED, GONE, FileAction.CREATE),
+        (CARRIED, OVERWRITTEN, FileAction.REFUSE),
     ],
 )
-def test_without_a_choice(record: FileRecord, now: FileNow, act: Act) -> None:
+def test_without_a_choice(record: FileRecord, now: CurrentFile, act: FileAction) -> None:
     decision = decide(record, now, FilePolicy.REFUSE)
     assert decision.act is act
-    assert decision.why or act in (Act.USE, Act.APPEND)
+    assert decision.why or act in (FileAction.USE, FileAction.APPEND)
 
 
 @pytest.mark.parametrize(
     ("policy", "record", "now", "act"),
     [
-        (FilePolicy.REWIND, WRITE, GROWN, Act.REWIND),
-        (FilePolicy.REWIND, WRITE, replace(GROWN, same_prefix=None), Act.REWIND),
-        (FilePolicy.REWIND, WRITE, replace(GROWN, same_prefix=False), Act.REFUSE),
-        (FilePolicy.REWIND, WRITE, replace(SAME, size=10), Act.REFUSE),
-        (FilePolicy.REWIND, CARRIED, OVERWRITTEN, Act.REWRITE),
-        (FilePolicy.REWIND, APPEND, GROWN, Act.APPEND),
-        (FilePolicy.KEEP, WRITE, GROWN, Act.KEEP),
-        (FilePolicy.KEEP, WRITE, OVERWRITTEN, Act.KEEP),
-        (FilePolicy.KEEP, APPEND, GONE, Act.CREATE_EMPTY),
-        (FilePolicy.KEEP, WRITE, GONE, Act.KEEP),
-        (FilePolicy.KEEP, MAPPED, GONE, Act.REFUSE),
-        (FilePolicy.KEEP, READ, OVERWRITTEN, Act.REFUSE),
-        (FilePolicy.REDIRECT, WRITE, GROWN, Act.REDIRECT),
-        (FilePolicy.REDIRECT, APPEND, GROWN, Act.REDIRECT),
-        (FilePolicy.REDIRECT, WRITE, OVERWRITTEN, Act.REFUSE),
-        (FilePolicy.REDIRECT, CARRIED, GONE, Act.REDIRECT),
-        (FilePolicy.REDIRECT, READ, SAME, Act.USE),
+        (FilePolicy.REWIND, WRITE, GROWN, FileAction.REWIND),
+        (FilePolicy.REWIND, WRITE, replace(GROWN, same_prefix=None), FileAction.REWIND),
+        (FilePolicy.REWIND, WRITE, replace(GROWN, same_prefix=False), FileAction.REFUSE),
+        (FilePolicy.REWIND, WRITE, replace(SAME, size=10), FileAction.REFUSE),
+        (FilePolicy.REWIND, CARRIED, OVERWRITTEN, FileAction.REWRITE),
+        (FilePolicy.REWIND, APPEND, GROWN, FileAction.APPEND),
+        (FilePolicy.KEEP, WRITE, GROWN, FileAction.KEEP),
+        (FilePolicy.KEEP, WRITE, OVERWRITTEN, FileAction.KEEP),
+        (FilePolicy.KEEP, APPEND, GONE, FileAction.CREATE_EMPTY),
+        (FilePolicy.KEEP, WRITE, GONE, FileAction.KEEP),
+        (FilePolicy.KEEP, MAPPED, GONE, FileAction.REFUSE),
+        (FilePolicy.KEEP, READ, OVERWRITTEN, FileAction.REFUSE),
+        (FilePolicy.REDIRECT, WRITE, GROWN, FileAction.REDIRECT),
+        (FilePolicy.REDIRECT, APPEND, GROWN, FileAction.REDIRECT),
+        (FilePolicy.REDIRECT, WRITE, OVERWRITTEN, FileAction.REFUSE),
+        (FilePolicy.REDIRECT, CARRIED, GONE, FileAction.REDIRECT),
+        (FilePolicy.REDIRECT, READ, SAME, FileAction.USE),
     ],
 )
-def test_with_a_choice(policy: FilePolicy, record: FileRecord, now: FileNow, act: Act) -> None:
+def test_with_a_choice(policy: FilePolicy, record: FileRecord, now: CurrentFile, act: FileAction) -> None:
     assert decide(record, now, policy).act is act
 
 
 @pytest.mark.parametrize("policy", FilePolicy)
 def test_the_log_that_we_gave_the_job_is_never_chosen_about(policy: FilePolicy) -> None:
-    assert decide(APPEND, GROWN, policy, Kind.OWN_LOG).act is Act.APPEND
-    assert decide(APPEND, GONE, policy, Kind.OWN_LOG).act is Act.CREATE_EMPTY
+    assert decide(APPEND, GROWN, policy, FileKind.OWN_LOG).act is FileAction.APPEND
+    assert decide(APPEND, GONE, policy, FileKind.OWN_LOG).act is FileAction.CREATE_EMPTY
 
 
 def test_what_was_not_proved_is_said() -> None:
@@ -96,11 +96,11 @@ def test_what_was_not_proved_is_said() -> None:
 
 
 def test_the_record_that_writes_leads() -> None:
-    assert lead([READ, APPEND]) is APPEND
-    assert lead([APPEND, WRITE]) is WRITE
+    assert primary_record([READ, APPEND]) is APPEND
+    assert primary_record([APPEND, WRITE]) is WRITE
     for other in (READ, replace(WRITE, pos=7)):
-        assert lead([other, WRITE]) == replace(WRITE, flags=3)
-    assert lead([READ, MAPPED]) is MAPPED
+        assert primary_record([other, WRITE]) == replace(WRITE, flags=3)
+    assert primary_record([READ, MAPPED]) is MAPPED
 
 
 RECORDS = (READ, WRITE, APPEND, MAPPED, CARRIED, replace(WRITE, pos=7), replace(WRITE, carried="file/0"))
@@ -109,53 +109,60 @@ CHANGES = (GROWN, OVERWRITTEN, UNKNOWN, replace(UNKNOWN, size=0), replace(UNKNOW
 
 def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() -> None:
     for record, now, policy in product(RECORDS, CHANGES, FilePolicy):
-        assert decide(record, now, policy, Kind.DATABASE).act is Act.REFUSE
-        assert decide(record, now, policy, Kind.DRAFT).act not in (Act.KEEP, Act.APPEND, Act.USE)
-    assert decide(WRITE, GONE, FilePolicy.KEEP, Kind.DRAFT).act is Act.REFUSE
-    assert decide(WRITE, GROWN, FilePolicy.KEEP, Kind.IDLE_SQLITE).act is Act.KEEP
+        assert decide(record, now, policy, FileKind.DATABASE).act is FileAction.REFUSE
+        assert decide(record, now, policy, FileKind.DRAFT).act not in (
+            FileAction.KEEP,
+            FileAction.APPEND,
+            FileAction.USE,
+        )
+    assert decide(WRITE, GONE, FilePolicy.KEEP, FileKind.DRAFT).act is FileAction.REFUSE
+    assert decide(WRITE, GROWN, FilePolicy.KEEP, FileKind.IDLE_SQLITE).act is FileAction.KEEP
 
 
 def test_a_draft_is_never_cut_on_a_guess() -> None:
-    assert decide(WRITE, replace(GROWN, same_prefix=None), FilePolicy.REWIND, Kind.DRAFT).act is Act.REFUSE
+    assert (
+        decide(WRITE, replace(GROWN, same_prefix=None), FilePolicy.REWIND, FileKind.DRAFT).act
+        is FileAction.REFUSE
+    )
 
 
 def test_no_log_stops_an_unattended_restore() -> None:
     others = (GONE, replace(GONE, folder_gone=True), replace(SAME, size=0, mode=0o100640))
     for record, now in product((WRITE, APPEND), (*CHANGES, *others)):
-        assert decide(record, now, FilePolicy.REWIND, Kind.LOG).act is not Act.REFUSE
+        assert decide(record, now, FilePolicy.REWIND, FileKind.LOG).act is not FileAction.REFUSE
 
 
 def test_cutting_does_not_rewind_what_was_written_in_place() -> None:
     for record in (MAPPED, replace(WRITE, pos=7)):
-        assert decide(record, UNKNOWN, FilePolicy.REWIND).act is Act.REFUSE
+        assert decide(record, UNKNOWN, FilePolicy.REWIND).act is FileAction.REFUSE
 
 
 def test_a_folder_that_is_gone_is_not_made_up_around_one_file() -> None:
-    assert decide(CARRIED, replace(GONE, folder_gone=True), FilePolicy.REWIND).act is Act.REFUSE
+    assert decide(CARRIED, replace(GONE, folder_gone=True), FilePolicy.REWIND).act is FileAction.REFUSE
 
 
 @pytest.mark.parametrize(
     ("kind", "paths"),
     [
         (
-            Kind.LOG,
+            FileKind.LOG,
             "/a/train.log /a/log.txt /a/rank0.err /a/events.out.tfevents.17.n1 /a/093015.log /a/out",
         ),
-        (Kind.DRAFT, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
+        (FileKind.DRAFT, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
         (
-            Kind.DATABASE,
+            FileKind.DATABASE,
             "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/MANIFEST-02",
         ),
-        (Kind.LOG, "/runs/base/42/0.log"),
+        (FileKind.LOG, "/runs/base/42/0.log"),
         (
-            Kind.IN_DRAFT_FOLDER,
+            FileKind.IN_DRAFT_FOLDER,
             "/a/ckpt.tmp/optim /a/tmp-checkpoint-5/0/m.bin /a/7.orbax-checkpoint-tmp-17/x",
         ),
-        (Kind.PLAIN, "/a/out.tar /var/tmp/x /tmp/tmp_k2x/data"),
-        (Kind.PLAIN, "/a/catalog /a/part-00000 /a/x.template /a/my-shm /dev/shm/x.db /a/results.csv"),
+        (FileKind.PLAIN, "/a/out.tar /var/tmp/x /tmp/tmp_k2x/data"),
+        (FileKind.PLAIN, "/a/catalog /a/part-00000 /a/x.template /a/my-shm /dev/shm/x.db /a/results.csv"),
     ],
 )
-def test_kinds(kind: Kind, paths: str) -> None:
+def test_kinds(kind: FileKind, paths: str) -> None:
     for path in paths.split():
         record = replace(WRITE, path=path)
         assert kind_of(record, paths=paths.split(), outputs={"/a/out", "/a/out.tar"}, sqlite=False) is kind, (

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.tree import Member
+from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 JOB = """
 import os, sys, time
@@ -90,11 +90,11 @@ def test_a_copy_is_known_by_the_file_as_it_was(start: Start, tmp_path: Path) -> 
     pids = [start("kept = open('read'), open('written')"), start("kept = open('read'), open('written', 'a')")]
     for name in "read", "written":
         (tmp_path / name).unlink()
-    linked_files.prepare(tmp_path / "images", [Member(pid, pid) for pid in pids])
+    linked_files.prepare(tmp_path / "images", [TreeProcess(pid, pid) for pid in pids])
     (image,) = (tmp_path / "images").glob("ghost-file-*.img")
     assert image.read_bytes().endswith(b"read")
     seen = (tmp_path / "far" / "read").stat()
-    kind, *facts, _ = (tmp_path / "images" / linked_files.NOTES).read_text().split()
+    kind, *facts, _ = (tmp_path / "images" / linked_files.LINKS_FILE).read_text().split()
     assert (kind, *map(int, facts)) == ("copied", seen.st_dev, seen.st_ino, 4, seen.st_mtime_ns)
 
 
@@ -124,7 +124,7 @@ def test_a_name_that_came_after_the_look_is_found_in_the_pause(tmp_path: Path) -
     seen = (tmp_path / "new\nname").stat()
     remapped(tmp_path, 9, f"{tmp_path}/old")
     (tmp_path / "links").write_text(f"link 9 {seen.st_dev} {seen.st_ino} 1 {seen.st_mtime_ns}\n")
-    linked_files.mend(tmp_path, Path("/"))
+    linked_files.patch_images(tmp_path, Path("/"))
     (file,) = images.load(tmp_path / "files.img", "fdinfo", "file_entry")
     assert file.reg.name == f"{tmp_path}/new\nname"
     assert images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry") == []
@@ -141,9 +141,9 @@ def test_a_file_that_lost_its_name_after_the_look(start: Start, tmp_path: Path, 
     (tmp_path / "links").write_text(f"link 9 {seen.st_dev} {seen.st_ino} 7 {seen.st_mtime_ns}\n")
     if mode == "a":
         with pytest.raises(linked_files.NamelessFileError):
-            linked_files.mend(tmp_path, Path("/"), [Member(pid, pid)])
+            linked_files.patch_images(tmp_path, Path("/"), [TreeProcess(pid, pid)])
     else:
-        linked_files.mend(tmp_path, Path("/"), [Member(pid, pid)])
+        linked_files.patch_images(tmp_path, Path("/"), [TreeProcess(pid, pid)])
         (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
         assert (tmp_path / f"ghost-file-{remap.remap_id:x}.img").read_bytes().endswith(b"a batch")
 
@@ -152,9 +152,9 @@ def test_a_copy_of_what_has_changed_does_not_count(tmp_path: Path) -> None:
     remapped(tmp_path, 9, f"{tmp_path}/old")
     (tmp_path / "links").write_text("copied 1 2 3 4 70000\nlink 9 1 2 3 5\n")
     with pytest.raises(linked_files.NamelessFileError):
-        linked_files.mend(tmp_path, Path("/"))
+        linked_files.patch_images(tmp_path, Path("/"))
     (tmp_path / "links").write_text("copied 1 2 3 4 70000\nlink 9 1 2 3 4\n")
-    linked_files.mend(tmp_path, Path("/"))
+    linked_files.patch_images(tmp_path, Path("/"))
     (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
     assert (remap.remap_type, remap.remap_id) == (1, 70000)
 
@@ -165,12 +165,12 @@ def test_what_is_deleted_on_nfs_is_copied_in_the_pause(tmp_path: Path) -> None:
     remapped(tmp_path, 9, str(deleted))
     (tmp_path / "links").write_text("link 9 1 2 3 4\n")
     with pytest.raises(linked_files.NamelessFileError, match="No such file"):
-        linked_files.mend(tmp_path, Path("/"))
+        linked_files.patch_images(tmp_path, Path("/"))
     deleted.write_text("last words")
     with pytest.raises(linked_files.NamelessFileError, match="has been replaced"):
-        linked_files.mend(tmp_path, Path("/"))
+        linked_files.patch_images(tmp_path, Path("/"))
     (tmp_path / "links").write_text(f"link 9 {deleted.stat().st_dev} {deleted.stat().st_ino} 3 4\n")
-    linked_files.mend(tmp_path, Path("/"))
+    linked_files.patch_images(tmp_path, Path("/"))
     (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
     assert remap.remap_type == 1
     assert (tmp_path / f"ghost-file-{remap.remap_id:x}.img").read_bytes().endswith(b"last words")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.snapshot.files.special.timers import mend_timer
+from cw_snapshot.snapshot.files.special.timers import patch_timer
 
 SECOND = (1, 0)
 OFF = (0, 0)
@@ -37,7 +37,7 @@ def test_timers(
 ) -> None:
     (vsec, vnsec), (isec, insec) = left, period
     timer = SimpleNamespace(ticks=ticks, vsec=vsec, vnsec=vnsec, isec=isec, insec=insec, settime_flags=flags)
-    assert mend_timer(timer) == ((left, flags) != (left_after, flags_after))
+    assert patch_timer(timer) == ((left, flags) != (left_after, flags_after))
     assert ((timer.vsec, timer.vnsec), timer.settime_flags) == (left_after, flags_after)
     assert (timer.ticks, timer.isec, timer.insec) == (ticks, isec, insec)
-    assert not mend_timer(timer), "once is enough"
+    assert not patch_timer(timer), "once is enough"

@@ -18,18 +18,18 @@ from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.build_ids import build_id
-from cw_snapshot.snapshot.files.contents import CarriedBytes
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.comparison import (
     FilesDifferError,
     decide_all,
-    observe,
+    inspect_file,
     refuse_if_needed,
 )
-from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, PourFile, apply
-from cw_snapshot.snapshot.files.restore.rules import Act, FilePolicy
+from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, apply
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
-from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError, StopEvidence
+from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, PauseSpentError
 from cw_snapshot.snapshot.kernel import procfs, tree
 
 ROOT = Path("/")
@@ -46,12 +46,12 @@ def tmp_path(lasting: Path) -> Path:
     return lasting
 
 
-def completed(found: StopEvidence) -> list[FileRecord]:
-    return file_evidence.after_go(file_evidence.soon_after(found, ROOT), ROOT)
+def completed(found: CapturedFiles) -> list[FileRecord]:
+    return file_evidence.add_digests(file_evidence.capture_after_pause(found, ROOT), ROOT)
 
 
 def evidence(path: Path, flags: int = 1, mapped: bool = False) -> FileRecord:
-    found = file_evidence.at_stop([record(path, flags)], ROOT, {str(path)} if mapped else set())
+    found = file_evidence.capture_in_pause([record(path, flags)], ROOT, {str(path)} if mapped else set())
     return replace(completed(found)[0], carried="")  # as if it were larger
 
 
@@ -59,14 +59,14 @@ def nothing(_: FileRecord, target: int) -> None:
     raise AssertionError(target)
 
 
-def from_memory(found: StopEvidence) -> PourFile:
+def from_memory(found: CapturedFiles) -> WriteStoredFile:
     def pour(record: FileRecord, target: int) -> None:
         os.write(target, content(found.carried[record.carried]))
 
     return pour
 
 
-def content(carried: CarriedBytes) -> bytes:
+def content(carried: FileContents) -> bytes:
     data = bytearray(-(-carried.size // 4096) * 4096)
     for start, size in carried.runs():
         carried.read_into(start, memoryview(data)[start : start + size])
@@ -87,22 +87,22 @@ def test_holes_are_not_carried(shared_memory: Path) -> None:
         file.seek(100 << 20)
         file.write(os.urandom(10000))
         file.truncate(size)
-    found = file_evidence.at_stop([record(shared_memory, flags=2)], ROOT, set())
+    found = file_evidence.capture_in_pause([record(shared_memory, flags=2)], ROOT, set())
     (carried,) = found.carried.values()
     assert sum(size for _, size in carried.runs()) == 4 * 4096
     assert content(carried) == shared_memory.read_bytes()
     (seen,) = completed(found)
     assert not seen.sampled
-    assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is Act.USE
+    assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is FileAction.USE
     with shared_memory.open("r+b") as file:
         file.seek(150 << 20)
         file.write(b"x")
-    assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is Act.REFUSE
+    assert decide_all([replace(seen, mtime_ns=1)], FilePolicy.REFUSE)[0].act is FileAction.REFUSE
 
 
 def test_the_bytes_of_a_carried_file_in_any_pieces() -> None:
     data = os.urandom(3 * 4096 + 5)
-    carried = CarriedBytes([(0, data[:8192]), (8192, data[8192:])], len(data))
+    carried = FileContents([(0, data[:8192]), (8192, data[8192:])], len(data))
     assert carried.runs() == [(0, 8192), (8192, 8192)]
     buffer = memoryview(bytearray(3 * 4096))
     carried.read_into(4096, buffer)
@@ -113,7 +113,7 @@ def test_the_bytes_of_a_carried_file_in_any_pieces() -> None:
 def test_reading_ends_with_the_pause(shared_memory: Path) -> None:
     shared_memory.write_bytes(b"shared")
     with pytest.raises(PauseSpentError, match=shared_memory.name):
-        file_evidence.at_stop([record(shared_memory)], ROOT, set(), timedelta)
+        file_evidence.capture_in_pause([record(shared_memory)], ROOT, set(), timedelta)
 
 
 def test_what_is_carried_is_seen_before(shared_memory: Path) -> None:
@@ -122,15 +122,15 @@ def test_what_is_carried_is_seen_before(shared_memory: Path) -> None:
         file.write(bytes(1 << 20))
         file.truncate(1 << 30)
     with shared_memory.open("rb"):
-        assert not carried_files.find(pid, procfs.descriptors(pid), [])
+        assert not carried_files.writable_tmpfs_files(pid, procfs.descriptors(pid), [])
     before = tree_size.read(tree.find(pid))
     with shared_memory.open("r+b") as file:
-        (found,) = carried_files.find(pid, procfs.descriptors(pid), [])
+        (found,) = carried_files.writable_tmpfs_files(pid, procfs.descriptors(pid), [])
         assert (found.size, found.stored_bytes, found.mapped) == (1 << 30, 1 << 20, False)
         assert found.where == f"fd {file.fileno()} -> {shared_memory}"
         with mmap.mmap(file.fileno(), 1 << 20) as view:
             view[:4096] = b"x" * 4096
-            (found,) = carried_files.find(pid, procfs.descriptors(pid), procfs.mappings(pid))
+            (found,) = carried_files.writable_tmpfs_files(pid, procfs.descriptors(pid), procfs.mappings(pid))
             assert found.mapped
             after = tree_size.read(tree.find(pid))
     assert after.carried_bytes == before.carried_bytes + (1 << 20)
@@ -156,17 +156,17 @@ def test_digest_of_a_prefix(tmp_path: Path) -> None:
     assert before.digest
     with path.open("a") as file:
         file.write("def")
-    now = observe(before)
+    now = inspect_file(before)
     assert now.size == 6
     assert now.same_prefix
     path.write_text("aXcdef")
-    assert observe(before).same_prefix is False
+    assert inspect_file(before).same_prefix is False
 
 
 def test_a_file_that_changes_while_it_is_digested_is_not_known(tmp_path: Path) -> None:
     path = tmp_path / "big"
     path.write_bytes(os.urandom((1 << 20) + 1))
-    stopped = file_evidence.at_stop([record(path)], ROOT, set())
+    stopped = file_evidence.capture_in_pause([record(path)], ROOT, set())
     assert stopped.records[0].digest == "", "too large to be read during the stop"
     assert completed(stopped)[0].digest
     path.write_bytes(b"changed")
@@ -176,14 +176,14 @@ def test_a_file_that_changes_while_it_is_digested_is_not_known(tmp_path: Path) -
 def test_a_file_that_is_replaced_before_it_is_digested_is_not_known(tmp_path: Path) -> None:
     path, other = tmp_path / "data", tmp_path / "other"
     path.write_bytes(b"as it was")
-    stopped = file_evidence.at_stop([record(path, flags=0)], ROOT, set())
+    stopped = file_evidence.capture_in_pause([record(path, flags=0)], ROOT, set())
     other.write_bytes(b"as it is!")
     times = path.stat().st_atime_ns, path.stat().st_mtime_ns
     other.replace(path)
     (seen,) = completed(stopped)
     assert (seen.digest, seen.mtime_ns) == ("", times[1])
     (decision,) = decide_all([seen], FilePolicy.REFUSE)
-    assert decision.act is Act.REFUSE
+    assert decision.act is FileAction.REFUSE
     assert "replaced or written to" in decision.why
     os.utime(path, ns=times)
     assert completed(stopped)[0].digest == "", "times alone do not make it the same"
@@ -220,13 +220,13 @@ def test_what_is_no_file_is_refused_and_not_opened(
     make(path)
     for policy in FilePolicy:
         (decision,) = decide_all([seen], policy, own_log=str(path))
-        assert decision.act is Act.REFUSE
+        assert decision.act is FileAction.REFUSE
         assert decision.why == f"it is {what} now"
 
 
 def test_a_file_that_can_t_be_rewritten_stays_as_it_is(shared_memory: Path) -> None:
     shared_memory.write_bytes(b"shared")
-    found = file_evidence.at_stop([record(shared_memory)], ROOT, set())
+    found = file_evidence.capture_in_pause([record(shared_memory)], ROOT, set())
     shared_memory.write_bytes(b"other!")
     decisions = decide_all(found.records, FilePolicy.REWIND)
 
@@ -248,16 +248,16 @@ def test_samples_prove_a_difference_and_never_sameness(tmp_path: Path) -> None:
         file.truncate(file_evidence._FULL_DIGEST_BYTES + 1)
     seen = evidence(path, flags=0)
     assert seen.sampled
-    assert decide_all([seen], FilePolicy.REFUSE)[0].act is Act.USE
+    assert decide_all([seen], FilePolicy.REFUSE)[0].act is FileAction.USE
     with path.open("r+b") as file:
         file.seek((1 << 20) - 5)  # between two samples
         file.write(b"x")
     (decision,) = decide_all([seen], FilePolicy.REFUSE)
-    assert decision.act is Act.REFUSE
+    assert decision.act is FileAction.REFUSE
     assert f"touch -d @{seen.mtime_ns // 10**9}." in decision.why
     subprocess.run(["sh", "-c", decision.why.partition("back: ")[2]], check=True)
     assert path.stat().st_mtime_ns == seen.mtime_ns
-    assert decide_all([seen], FilePolicy.REFUSE)[0].act is Act.USE
+    assert decide_all([seen], FilePolicy.REFUSE)[0].act is FileAction.USE
 
 
 def test_times_prove_nothing_for_a_mapped_file(tmp_path: Path) -> None:
@@ -266,15 +266,17 @@ def test_times_prove_nothing_for_a_mapped_file(tmp_path: Path) -> None:
     seen = evidence(path, mapped=True)
     assert seen.mapped
     assert seen.digest == "", "it can change while it is read and show the same times"
-    assert decide_all([seen], FilePolicy.REFUSE)[0].act is Act.REFUSE
+    assert decide_all([seen], FilePolicy.REFUSE)[0].act is FileAction.REFUSE
 
 
 def test_a_temporary_file_that_is_deleted_right_after_the_pause(shared_memory: Path) -> None:
     shared_memory.write_bytes(b"a batch")
     with ExitStack() as holding:
-        stopped = file_evidence.at_stop([record(shared_memory, flags=0)], ROOT, set(), holding=holding)
+        stopped = file_evidence.capture_in_pause(
+            [record(shared_memory, flags=0)], ROOT, set(), holding=holding
+        )
         shared_memory.unlink()
-        carried = file_evidence.soon_after(stopped, ROOT).carried
+        carried = file_evidence.capture_after_pause(stopped, ROOT).carried
     assert [content(data) for data in carried.values()] == [b"a batch"]
 
 
@@ -282,12 +284,12 @@ def test_files_on_a_tmpfs_are_carried() -> None:
     path = Path(f"/dev/shm/cw-test-{os.getpid()}")
     path.write_bytes(b"shared")
     try:
-        found = file_evidence.at_stop([record(path), record(path, flags=0, id=2)], ROOT, set())
+        found = file_evidence.capture_in_pause([record(path), record(path, flags=0, id=2)], ROOT, set())
         assert [content(data) for data in found.carried.values()] == [b"shared"]
         assert [r.carried for r in found.records] == ["file/0", "file/0"], "one file, whoever opened it"
         path.unlink()
         decisions = decide_all(found.records, FilePolicy.REFUSE)
-        assert [d.act for d in decisions] == [Act.CREATE, Act.CREATE]
+        assert [d.act for d in decisions] == [FileAction.CREATE, FileAction.CREATE]
         apply(decisions, pour=from_memory(found), redirect_to=None, tag="t", notes=[])
         assert path.read_bytes() == b"shared"
     finally:
@@ -299,11 +301,11 @@ def test_rewriting_does_not_reach_into_a_stranger_s_mapping() -> None:
     saved = path.with_name(f"{path.name}.cw-t")
     path.write_bytes(b"shared")
     try:
-        found = file_evidence.at_stop([record(path)], ROOT, set())
+        found = file_evidence.capture_in_pause([record(path)], ROOT, set())
         path.write_bytes(b"other!")
         with path.open("rb") as stranger, mmap.mmap(stranger.fileno(), 0, prot=mmap.PROT_READ) as seen:
             decisions = decide_all(found.records, FilePolicy.REWIND)
-            assert [d.act for d in decisions] == [Act.REWRITE]
+            assert [d.act for d in decisions] == [FileAction.REWRITE]
             apply(decisions, pour=from_memory(found), redirect_to=None, tag="t", notes=[])
             assert seen[:] == b"other!"
         assert path.read_bytes() == b"shared"

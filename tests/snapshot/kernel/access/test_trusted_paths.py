@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, hold, look
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
 
 
 def end_of(stat: Callable[[str], os.stat_result], path: str) -> int | str:
@@ -28,19 +28,19 @@ def test_as_the_kernel(tmp_path: Path) -> None:
         (folder / name).symlink_to(target)
     for names in product(("a", "..", ".", "", *links), repeat=3):
         path = "/".join((str(tmp_path), *names))
-        assert end_of(look, path) == end_of(os.stat, path), path
+        assert end_of(stat_path, path) == end_of(os.stat, path), path
 
 
 def test_a_link_that_others_could_replace(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/")
     tmp_path.chmod(0o1777)
-    assert look(tmp_path / "link").st_ino == Path("/").stat().st_ino
+    assert stat_path(tmp_path / "link").st_ino == Path("/").stat().st_ino
     tmp_path.chmod(0o775)
     with pytest.raises(ForeignLinkError, match="others can write"):
-        look(tmp_path / "link" / "etc")
+        stat_path(tmp_path / "link" / "etc")
 
 
 def test_nothing_leads_out_of_the_root(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/../..")
-    with hold("/../link/made", tmp_path, make=0o755) as made:
+    with open_path("/../link/made", tmp_path, make=0o755) as made:
         assert made.path.samefile(tmp_path / "made")

@@ -17,7 +17,7 @@ def test_any_bytes_parse_as_messages_and_attributes(data: bytes) -> None:
 
 def test_the_kernels_error_is_raised() -> None:
     with netlink.sock_diag() as link, pytest.raises(OSError, match="sock_diag: Invalid argument"):
-        list(netlink.ask(link, netlink.BY_FAMILY, netlink.REQUEST_ALL, b""))
+        list(netlink.request(link, netlink.BY_FAMILY, netlink.REQUEST_ALL, b""))
 
 
 def test_a_connection_that_nobody_has_accepted() -> None:
@@ -26,6 +26,6 @@ def test_a_connection_that_nobody_has_accepted() -> None:
         socket.create_connection(server.getsockname()) as client,
     ):
         client.sendall(b"hello")
-        (found,) = tcp_diag.sockets(tcp_diag.State.ESTABLISHED, port=server.getsockname()[1])
+        (found,) = tcp_diag.sockets(tcp_diag.TcpState.ESTABLISHED, port=server.getsockname()[1])
         assert (found.remote, found.remote_port) == (ip_address("127.0.0.1"), client.getsockname()[1])
         assert (found.unread, found.inode) == (5, 0)

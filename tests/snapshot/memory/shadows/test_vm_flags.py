@@ -9,7 +9,7 @@ import pytest
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.memory.shadows import vm_flags
-from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError, put_right
+from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError, patch_from_shadow
 
 PRIVATE, GROWSDOWN, NORESERVE = 2, 0x100, 0x4000
 START, END = 0x10000, 0x20000
@@ -28,7 +28,7 @@ class Image:
         self.stored = True
 
     def put_right(self, flags: dict[tuple[int, int], str], saved: set[tuple[int, int]] | None = None) -> None:
-        put_right(Path("images"), 7, flags, saved or set())
+        patch_from_shadow(Path("images"), 7, flags, saved or set())
 
 
 def vma(

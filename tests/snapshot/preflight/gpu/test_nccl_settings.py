@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
-from cw_snapshot.snapshot.network.nccl.control import Status
+from cw_snapshot.snapshot.network.nccl.control import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, nccl_settings
 
 MAPS = """import mmap, sys
@@ -24,7 +24,7 @@ NAMED = {"NCCL_NET_PLUGIN": "ofi"}
 
 
 @contextmanager
-def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> Iterator[Status]:
+def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> Iterator[NcclStatus]:
     """A process that has these files mapped, and its status as an older library gives it."""
     files = [folder / name for name in ("libnccl.so.2", plugin) if name]
     for file in files:
@@ -35,8 +35,8 @@ def rank(folder: Path, release: str, plugin: str, variables: dict[str, str]) -> 
         yield {"pid": process.pid, "verbs": False, "refusals": [], "comms": [{"size": 2}]}
 
 
-def codes(status: Status) -> list[str]:
-    return [finding.code for finding in nccl_findings.before([], [status])]
+def codes(status: NcclStatus) -> list[str]:
+    return [finding.code for finding in nccl_findings.before_teardown([], [status])]
 
 
 @pytest.mark.parametrize(
@@ -89,8 +89,8 @@ def test_the_release_is_found_across_blocks(noise: bytes, back: int) -> None:
 
 
 def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:
-    assert [one.code for one in nccl_settings.at_a_start(NAMED | {"NCCL_NET_PLUGIN_REF_COUNT": "0"})] == [
+    assert [one.code for one in nccl_settings.start_findings(NAMED | {"NCCL_NET_PLUGIN_REF_COUNT": "0"})] == [
         "nccl-plugin"
     ]
     for healthy in ({}, {"NCCL_NET_PLUGIN": "none"}, NAMED | for_snapshots("job", 0, {})):
-        assert not list(nccl_settings.at_a_start(healthy))
+        assert not list(nccl_settings.start_findings(healthy))

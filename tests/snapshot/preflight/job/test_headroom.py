@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.kernel.cgroups import (
 )
 from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since, reserve, wait_seconds
 from cw_snapshot.snapshot.preflight.job import headroom
-from cw_snapshot.snapshot.preflight.job.headroom import Needs, NoRoomToCopyError
+from cw_snapshot.snapshot.preflight.job.headroom import NoRoomToCopyError, TakeOverhead
 from cw_snapshot.snapshot.preflight.machine import machine_checks
 
 MIB = 1 << 20
@@ -88,7 +88,7 @@ def test_version_1(tmp_path: Path) -> None:
     assert [g.place for g in memory_groups([tmp_path, tmp_path / "gone"])] == ["the machine"]
 
 
-NEED = Needs(processes=2, rewritable=300 * MIB, clone=2 * MIB, images=60 * MIB)
+NEED = TakeOverhead(processes=2, rewritable=300 * MIB, clone=2 * MIB, images=60 * MIB)
 GROUP = MemoryGroup("/job", GIB, 600 * MIB, 0, 0, False)
 
 
@@ -105,7 +105,7 @@ GROUP = MemoryGroup("/job", GIB, 600 * MIB, 0, 0, False)
     ],
 )
 def test_memory(group: MemoryGroup, goes_on: bool, expected: list[str]) -> None:
-    found = list(headroom.about_memory(NEED, [group], goes_on=goes_on))
+    found = list(headroom.check_memory(NEED, [group], goes_on=goes_on))
     assert [f.code for f in found] == expected
     for finding in found:
         assert finding.severity is Severity.WARNING
@@ -113,22 +113,26 @@ def test_memory(group: MemoryGroup, goes_on: bool, expected: list[str]) -> None:
 
 
 def test_tasks() -> None:
-    assert list(headroom.about_pids(NEED, [PidsGroup("/job", 10, 6)])) == []
-    (finding,) = headroom.about_pids(NEED, [PidsGroup("/job", 10, 7)])
+    assert list(headroom.check_pids(NEED, [PidsGroup("/job", 10, 6)])) == []
+    (finding,) = headroom.check_pids(NEED, [PidsGroup("/job", 10, 7)])
     assert finding.severity is Severity.WARNING
 
 
 @pytest.mark.parametrize(("tmpfs", "available"), [(59 * MIB, GIB), (GIB, 59 * MIB), (None, 59 * MIB)])
 def test_images(tmpfs: int | None, available: int) -> None:
-    (finding,) = headroom.about_images(NEED, tmpfs, available)
+    (finding,) = headroom.check_image_space(NEED, tmpfs, available)
     assert "60 MiB needed, 59 MiB free" in finding.evidence
-    assert list(headroom.about_images(NEED, GIB, GIB)) == list(headroom.about_images(NEED, None, GIB)) == []
+    assert (
+        list(headroom.check_image_space(NEED, GIB, GIB))
+        == list(headroom.check_image_space(NEED, None, GIB))
+        == []
+    )
 
 
 def test_copies_that_do_not_fit_are_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cgroups, "memory_of", lambda pids: [replace(GROUP, limit=GROUP.usage)])
     with pytest.raises(NoRoomToCopyError, match="0 MiB available"):
-        headroom.refuse_copies([os.getpid()])
+        headroom.require_room_for_copies([os.getpid()])
 
 
 def test_when_shadows_are_dropped() -> None:

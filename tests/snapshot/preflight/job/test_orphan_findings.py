@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cw_snapshot.snapshot.kernel.procfs import Stat
+from cw_snapshot.snapshot.kernel.procfs import ProcessStat
 from cw_snapshot.snapshot.preflight.job.orphan_findings import session_can_be_rebuilt
 
 
@@ -20,5 +20,5 @@ from cw_snapshot.snapshot.preflight.job.orphan_findings import session_can_be_re
     ],
 )
 def test_the_last_process(others: list[tuple[int, int, int]], possible: bool) -> None:
-    tree = {pid: Stat(pid, "", "S", ppid, sid, sid, 0) for pid, ppid, sid in [(2, 1, 2), *others]}
+    tree = {pid: ProcessStat(pid, "", "S", ppid, sid, sid, 0) for pid, ppid, sid in [(2, 1, 2), *others]}
     assert session_can_be_rebuilt(tree[others[-1][0]], tree, tree[2]) is possible

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.operations.upload import usual_memory
-from cw_snapshot.snapshot.cost.predict import JobFacts, Pace, Rates, predict
+from cw_snapshot.coordinator.node.operations.upload import default_memory
+from cw_snapshot.snapshot.cost.predict import Calibration, MeasuredRates, TreeSize, predict
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
@@ -26,10 +26,10 @@ from cw_snapshot.snapshot.preflight.job.shadow_budget import (
 
 MIB, GIB = 1 << 20, 1 << 30
 POD = MemoryGroup("/pod", 1000 * GIB, 200 * GIB, 0, 0, kills_all=True)
-FACTS = JobFacts(8, 8, 0, 0, 0, (), private_bytes=200 * GIB, shared_bytes=0, carried_bytes=0)
+FACTS = TreeSize(8, 8, 0, 0, 0, (), private_bytes=200 * GIB, shared_bytes=0, carried_bytes=0)
 
 
-def budget(monkeypatch: pytest.MonkeyPatch, group: MemoryGroup, facts: JobFacts, *, inside: bool = False):
+def budget(monkeypatch: pytest.MonkeyPatch, group: MemoryGroup, facts: TreeSize, *, inside: bool = False):
     monkeypatch.setattr(cgroups, "memory_groups", lambda _: [group])
     monkeypatch.setattr(cgroups, "memory_of", lambda _: [group] if inside else [])
     monkeypatch.setattr(cgroups, "pids_of", lambda _: [])
@@ -53,7 +53,7 @@ def test_only_what_does_not_fit_is_read_in_the_pause(
     found = budget(monkeypatch, group, replace(FACTS, gpu_bytes=gpu_gib * GIB), inside=inside)
     assert found.read_in_pause_bytes // GIB == read_gib
     assert [f.severity for f in found.findings(goes_on=True)] == [Severity.WARNING] * bool(read_gib)
-    assert [f.severity for f in found.findings_of_move()] == [Severity.REFUSAL] * bool(read_gib)
+    assert [f.severity for f in found.migration_findings()] == [Severity.REFUSAL] * bool(read_gib)
     assert not list(found.findings(goes_on=False))
 
 
@@ -67,7 +67,7 @@ def test_a_take_that_would_fill_the_jobs_own_group_is_refused(monkeypatch: pytes
 @pytest.mark.parametrize(("headroom", "buffers"), [(GIB, 256 * MIB), (200 * MIB, 128 * MIB)])
 def test_buffers_fit_our_own_group(headroom: int, buffers: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cgroups, "memory_of", lambda _: [replace(POD, usage=POD.limit - headroom), POD])
-    assert usual_memory() == buffers
+    assert default_memory() == buffers
 
 
 @given(st.integers(64 * MIB, 2000 * GIB), st.floats(0.05, 1), st.floats(0, 1), st.integers(0, GIB))
@@ -81,7 +81,7 @@ def test_the_proposed_limit_is_enough_and_little_more(limit: int, used: float, g
 
 def test_no_loss_of_a_gpu_jobs_snapshot_is_announced_where_the_pause_prevents_it() -> None:
     groups = (POD, replace(POD, kills_all=False))
-    codes = [gpu_findings.about_memory(640 * GIB, 200 * GIB, [group]).code for group in groups]
+    codes = [gpu_findings.check_host_memory(640 * GIB, 200 * GIB, [group]).code for group in groups]
     assert codes == ["gpu-memory-fits", "gpu-memory-tight"]
 
 
@@ -93,8 +93,10 @@ def test_tasks() -> None:
 
 
 def test_the_pause_is_longer_and_the_take_is_not() -> None:
-    rates = Rates(GIB, "")
-    short, long = (predict(replace(FACTS, read_in_pause_bytes=n * GIB), Pace(), rates) for n in (0, 30))
+    rates = MeasuredRates(GIB, "")
+    short, long = (
+        predict(replace(FACTS, read_in_pause_bytes=n * GIB), Calibration(), rates) for n in (0, 30)
+    )
     assert long.pause_seconds == pytest.approx(short.pause_seconds + 30)
     assert long.durable_seconds == pytest.approx(short.durable_seconds)
 

@@ -36,6 +36,6 @@ def test_a_worker_that_is_forked_while_we_look_is_not_outside(outside: bool) -> 
         job.stdout.readline(), job.stdout.readline()
         facts = gather(before)
         assert len(list(socket_findings.findings(before, facts))) == 1 + outside
-        assert [one.code for one in socket_findings.lasting_findings(before, facts)] == [
+        assert [one.code for one in socket_findings.confirmed_findings(before, facts)] == [
             "unix-outside"
         ] * outside

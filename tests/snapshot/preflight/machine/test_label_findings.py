@@ -30,7 +30,7 @@ def show(root: Path, file: str, ours: str | None, theirs: str, *others: str) -> 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(lsm, "_ROOT", tmp_path)
-    monkeypatch.setattr(namespaces, "inside", lambda: False)
+    monkeypatch.setattr(namespaces, "running_in_container", lambda: False)
     return tmp_path
 
 
