@@ -1,4 +1,8 @@
-"""For whom this process acts, if not for whoever started it."""
+"""The caller on whose behalf this process acts, when that is not the user who started it.
+
+The agent runs as root and serves ordinary users and containers. Records and permission checks read the real
+caller from here.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,17 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 SOCKET = "socket"
-"""The way in of ordinary users."""
+"""The value of `via` for ordinary users, who reach the agent through its unix socket."""
 
 identity: dict[str, Any] = {}
-"""See :func:`cw_snapshot.coordinator.records.requester.act_for`."""
+"""The caller's uid and origin; empty if this process acts for itself. Set by `records.requester.act_for`."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallerContext:
-    """What a job takes from the ordinary user who starts it, and not from this process."""
+    """The properties that a job inherits from the ordinary user who starts it, instead of from this
+    process.
+    """
 
     pid: int
     folder: int
@@ -33,5 +39,5 @@ current: CallerContext | None = None
 
 
 def ordinary_uid(who: Mapping[str, Any] = identity) -> int | None:
-    """The uid of a caller who may only touch what is that uid's; None for one with root's rights."""
+    """Return the uid of a caller who may access only their own jobs, or None for one with root's rights."""
     return int(who["uid"]) if who.get("via") == SOCKET else None

@@ -14,27 +14,33 @@ from pathlib import Path
 from typing import Any
 
 MAX_DEPTH = 32
-"""Levels of lists and mappings, in YAML and in JSON."""
+"""The maximum nesting of lists and mappings, in YAML and in JSON."""
 TOO_DEEP = f"has more than {MAX_DEPTH} levels, the limit on nesting"
 MAX_LISTED_ERRORS = 50
-"""Mistakes in one message."""
+"""The maximum number of errors that one message lists."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputFileKind:
-    """A kind of file."""
+    """A kind of input file, with its name for messages and its size limit."""
 
     name: str
     largest: int
-    """Bytes; whole KiB."""
+    """The size limit in bytes; a multiple of 1 KiB."""
 
     def read(self, path: Path) -> bytes:
-        """:raises OSError: it can't be read, or is too large."""
+        """Read a file of this kind.
+
+        :raises OSError: the file can't be read, or is too large.
+        """
         with path.open("rb") as file:
             return self.check_size(file.read(self.largest + 1))
 
     def check_size(self, data: bytes) -> bytes:
-        """:raises OSError: it is too large."""
+        """Return `data` if it is within the size limit.
+
+        :raises OSError: it is too large.
+        """
         if len(data) > self.largest:
             size = f"{self.largest >> 10} KiB" if self.largest % (1 << 20) else f"{self.largest >> 20} MiB"
             raise OSError(errno.EFBIG, f"is larger than {size}, the limit on the size of {self.name}")
@@ -49,7 +55,7 @@ GOODPUT = InputFileKind("a file of goodput inputs", 16 << 10)
 
 
 def read_cluster_file(path: Path) -> Any:
-    """The JSON value in a cluster file.
+    """Return the JSON value in a cluster file.
 
     :raises OSError: it can't be read, or is too large.
     :raises ValueError: it is not JSON, or too deep.
@@ -71,6 +77,6 @@ def _children(value: object) -> Iterable[Any]:
 
 
 def first_errors(mistakes: Iterable[str]) -> list[str]:
-    """As many as anybody reads. The others are not even worked out, if `mistakes` is lazy."""
+    """Return the first `MAX_LISTED_ERRORS` errors. The rest of a lazy iterable is never computed."""
     found = list(islice(mistakes, MAX_LISTED_ERRORS + 1))
     return found if len(found) <= MAX_LISTED_ERRORS else [*found[:MAX_LISTED_ERRORS], "and more"]

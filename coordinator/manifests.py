@@ -1,4 +1,4 @@
-"""Opening the trees of a snapshot."""
+"""Opening a tree of a snapshot for reading, with validation of its manifest."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | N
     """Open a reader for a tree and validate its metadata.
 
     :param index: as for `TreeReader`.
-    :raises UnsupportedFormatError: a newer version has written it.
+    :raises UnsupportedFormatError: a newer version of cw-snapshot wrote the tree.
     :raises IntegrityError: the manifest can't be trusted.
     """
     reader = TreeReader(repository, ref, index=index)

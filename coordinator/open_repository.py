@@ -18,7 +18,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MIN_KEY_FILE_SIZE, KeyFile, Passphrase, WrappingSecret
 
 PASSPHRASE_VARIABLE = "CW_SNAPSHOT_PASSPHRASE"  # noqa: S105 (the name of a variable)
-"""Holds a passphrase itself."""
+"""The environment variable whose value is the passphrase."""
 
 
 class BadKeyFileError(CwError):
@@ -32,12 +32,12 @@ class BadKeyFileError(CwError):
 
 
 def read_passphrase(path: Path) -> Passphrase:
-    """The passphrase in a file, without the trailing newline."""
+    """Return the passphrase in a file, without the trailing newline."""
     return Passphrase(_read(path, "passphrase", least=1), str(path))
 
 
 def read_key_file(path: Path) -> KeyFile:
-    """The key in a file, whatever its form, without the trailing newline."""
+    """Read a key file. Any content is a valid key; the trailing newline is dropped."""
     return KeyFile(_read(path, "key", least=MIN_KEY_FILE_SIZE), str(path))
 
 
@@ -54,7 +54,7 @@ def _read(path: Path, kind: str, *, least: int) -> bytes:
 
 
 def configured_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:
-    """The keys that the user supplied for an encrypted repository."""
+    """Return the keys that the user supplied for an encrypted repository."""
     keys: list[WrappingSecret] = []
     if settings.key_file is not None:
         keys.append(read_key_file(settings.key_file))
@@ -66,7 +66,10 @@ def configured_keys(settings: Settings, environment: Mapping[str, str] = os.envi
 
 
 def repository_url(settings: Settings) -> str:
-    """:raises UsageError: no repository was named."""
+    """Return the configured repository's path or URL.
+
+    :raises UsageError: no repository was named.
+    """
     if settings.repository is None:
         raise UsageError(
             what="no repository was named: give --repo, set CW_SNAPSHOT_REPOSITORY, or write "
@@ -76,7 +79,7 @@ def repository_url(settings: Settings) -> str:
 
 
 def repository_name(settings: Settings) -> str | None:
-    """The repository as records name it: without the options of its address."""
+    """Return the repository's address without its options, as records store it."""
     return settings.repository.partition("?")[0] if settings.repository else None
 
 

@@ -22,7 +22,9 @@ _URL_PATH = "path of a URL"
 
 _KEY_BEGIN, _KEY_END = "-----BEGIN [A-Z ]*PRIVATE KEY-----", "-----END [A-Z ]*PRIVATE KEY-----"
 _ASSIGNED = rf"""(?:(?:{_NAME})[\w.\[\]-]{{0,64}}|(?<![a-z])sig)\\?["']?[ \t]*[=:][ \t]*"""
-"""NAME=, "name": and name: of a secret; the quote may be escaped."""
+"""Matches the start of an assignment to a secret name: `NAME=`, `"name":` or `name:`. The quote may be
+escaped.
+"""
 
 
 def _rule(pattern: str, flags: int = 0) -> re.Pattern[str]:
@@ -32,7 +34,7 @@ def _rule(pattern: str, flags: int = 0) -> re.Pattern[str]:
 # Repeats that may lack a terminator are bounded, so that one endless log line costs nothing extra.
 _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("private key", re.compile(rf"(?P<secret>{_KEY_BEGIN}.*?(?:{_KEY_END}|\Z))", re.DOTALL)),
-    # Its beginning was cut off with the text before it.
+    # A key whose beginning was cut off with the text before it.
     ("private key", re.compile(rf"\A(?P<secret>.*?{_KEY_END})", re.DOTALL)),
     # Passwords may hold raw "/" and "@", as people write them.
     (
@@ -69,7 +71,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("named value", _rule(rf"""{_ASSIGNED}"(?!<redacted>)(?P<secret>(?:[^"\\\n]|\\[^\n])+)""")),
     ("named value", _rule(rf"""{_ASSIGNED}'(?!<redacted>)(?P<secret>[^'\n]+)""")),
     ("named value", _rule(rf"""{_ASSIGNED}(?!<redacted>)(?P<secret>(?!\\?["'])\S+)""")),
-    # That of a webhook or a signed link is its secret. Last, so that secrets within it are known by then.
+    # The path of a webhook or signed URL is its secret. Last, so that secrets within it are known by then.
     (
         _URL_PATH,
         _rule(r"""(?:http|ws)s?://[^/?#\s"']{1,300}[/?#](?!<redacted>(?![^\s"'\\]))(?P<secret>[^\s"'\\]+)"""),
@@ -81,16 +83,16 @@ _USER_FLAGS = ("-u", "--user", "--proxy-user")
 
 
 def is_secret_name(name: str) -> bool:
-    """Whether a variable or option of that name holds a secret."""
+    """Return whether a variable or option of that name holds a secret."""
     return _SECRET_NAME.search(name) is not None
 
 
 class Redactor:
-    """Hides secrets, counts them, and remembers them for :meth:`hide_known_secrets`."""
+    """Hides secrets, counts them, and remembers their values for :meth:`hide_known_secrets`."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        """How many of each kind were hidden."""
+        """How many secrets of each kind were hidden."""
         self._known: set[str] = set()
 
     def learn(self, environment: Mapping[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Turning signals into an exception, once, so that an operation can undo what it has begun."""
+"""Turns the first SIGINT, SIGTERM or SIGHUP into an exception, so that an operation can undo its work."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _received: list[str] = []
-"""The signal that was raised as an error, until cleanup starts."""
+"""The name of the signal that was raised as an exception; cleared when cleanup starts."""
 
 
 class InterruptedBySignalError(CwError):
@@ -23,7 +23,7 @@ class InterruptedBySignalError(CwError):
 
 
 def causing_signal(error: BaseException | None) -> str | None:
-    """The name of the signal that led to an error; None if no signal did."""
+    """Return the name of the signal that led to an error; None if no signal did."""
     while error is not None:
         if isinstance(error, InterruptedBySignalError):
             return str(error.fields["name"])
@@ -42,10 +42,10 @@ def ignore_signals() -> None:
 
 
 def raise_if_interrupted() -> None:
-    """Raise a signal's error again if cleanup has not started.
+    """Raise `InterruptedBySignalError` again if a signal has arrived and cleanup has not started.
 
-    It is raised wherever the main thread happens to be, and is lost if that is a finalizer or code that
-    tolerates errors.
+    The handler raises wherever the main thread happens to be. The exception is lost if that is a finalizer or
+    code that tolerates errors.
     """
     if _received and threading.current_thread() is threading.main_thread():
         raise InterruptedBySignalError(name=_received.pop())

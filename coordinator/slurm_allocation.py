@@ -29,11 +29,14 @@ _PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_ARRAY_TASK_ID": _NUMBER,
     "SLURM_JOB_END_TIME": _NUMBER,
 }
-"""What Slurm puts into the variables that we record. A user can put anything there."""
+"""The pattern of each Slurm variable that we record. They are checked because a user can set them to
+anything.
+"""
 _ANSWER_SECONDS = 10.0
 _REQUERY_FRACTION = 0.1
 """Query an allocation again after this fraction of its remaining time. Its limit may change, but the
-controller of thousands of nodes must not be polled constantly."""
+controller of thousands of nodes must not be polled constantly.
+"""
 _SOONEST, _LATEST = 60.0, 3600.0
 
 
@@ -47,17 +50,20 @@ def _variable(environment: Mapping[str, str], name: str) -> str | None:
 
 
 def malformed_variables(environment: Mapping[str, str]) -> list[str]:
-    """The variables that are ignored, because Slurm would not set them so."""
+    """Return the Slurm variables that are ignored because Slurm would never set such a value."""
     return [name for name in _PATTERNS if environment.get(name) and not _variable(environment, name)]
 
 
 def plausible_end(end: object) -> float | None:
-    """The end time of a record; None unless Slurm could have given it. Earlier releases did not check."""
+    """Return a record's allocation end time, or None if Slurm could not have reported that value.
+
+    Earlier releases stored the value unchecked.
+    """
     return end if isinstance(end, int | float) and 0 < end < 1e10 else None
 
 
 def allocation_end(environment: Mapping[str, str]) -> float | None:
-    """When the allocation ends, in seconds since 1970; None if unknown.
+    """Return when the allocation ends, in seconds since 1970, or None if that is unknown.
 
     Slurm sets SLURM_JOB_END_TIME for the allocation in which a command starts, so a restored process still
     has the value of its job's first allocation. Slurm 22.05 does not set it.
@@ -66,8 +72,9 @@ def allocation_end(environment: Mapping[str, str]) -> float | None:
 
 
 def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Labels for a job started or restored here: the given ones, with this allocation's labels replacing
-    those of an earlier one."""
+    """Return the given labels, with those of the current Slurm allocation replacing those of an
+    earlier one.
+    """
     ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
     if number := _slurm_job_id(environment):
         ours[JOB_LABEL] = number
@@ -75,23 +82,31 @@ def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, s
 
 
 def _slurm_job_id(environment: Mapping[str, str]) -> str | None:
-    """The id that Slurm's commands use for a job. One task of an array has the number of the whole array
-    as its SLURM_JOB_ID: `scontrol requeue` of that would kill all the others."""
+    """Return the job id that Slurm's commands expect, or None outside Slurm.
+
+    One task of an array has the number of the whole array as its SLURM_JOB_ID: `scontrol requeue` of that
+    would kill all the other tasks.
+    """
     array, task = environment.get("SLURM_ARRAY_JOB_ID"), environment.get("SLURM_ARRAY_TASK_ID")
     number = f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID", "")
     return number if _is_well_formed("SLURM_JOB_ID", number) else None
 
 
 def was_requeued(environment: Mapping[str, str]) -> bool:
-    """Whether Slurm has started this same job before, which means that its earlier allocation is over."""
+    """Return whether Slurm has started this same job before, which means that its earlier
+    allocation is over.
+    """
     return environment.get("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def step_daemon(pid: int | None = None) -> int | None:
-    """Pid of the slurmstepd below which `pid` runs, or else we or the user we serve; None outside of Slurm.
+    """Return the pid of the slurmstepd above `pid`, or None outside Slurm.
 
-    It exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and in none
-    of the step's process groups, so Slurm finds it only through cgroups (ProctrackType=proctrack/cgroup).
+    `pid` defaults to the user's command that we serve, or else to this process.
+
+    slurmstepd exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and
+    in none of the step's process groups, so Slurm finds it only through cgroups
+    (ProctrackType=proctrack/cgroup).
     """
     pid = pid or (caller_context.current.pid if caller_context.current else os.getpid())
     for ancestor in procfs.ancestors(pid):
@@ -102,7 +117,7 @@ def step_daemon(pid: int | None = None) -> int | None:
 
 
 def query_end_time(job: str) -> float | None:
-    """When the allocation of a Slurm job ends.
+    """Ask squeue when the allocation of a Slurm job ends.
 
     :return: seconds since 1970, infinite without a time limit; None if Slurm does not answer.
     """
@@ -125,7 +140,7 @@ def query_end_time(job: str) -> float | None:
 
 
 def requeue(environment: Mapping[str, str]) -> str | None:
-    """Ask Slurm to requeue the batch job we run in; returns the error, if any."""
+    """Ask Slurm to requeue the batch job we run in, and return the error, if any."""
     job = _slurm_job_id(environment)
     if job is None:
         return "this is not a Slurm job"
@@ -144,7 +159,9 @@ def requeue(environment: Mapping[str, str]) -> str | None:
 
 
 class AllocationEndTimes:
-    """The current end times of allocations. Slurm may extend or shorten a limit."""
+    """A cache of the end times of Slurm allocations, refreshed because Slurm may extend or shorten
+    a limit.
+    """
 
     def __init__(
         self, ask: Callable[[str], float | None] = query_end_time, clock: Callable[[], float] = time.time
@@ -152,14 +169,16 @@ class AllocationEndTimes:
         self._ask = ask
         self._clock = clock
         self._known: dict[str, tuple[float, float | None]] = {}
-        """Per Slurm job: when to ask again, and the last answer. Never what a job told: any job can name any
-        number."""
+        """By Slurm job id: when to ask again, and Slurm's last answer. End times from job records are never
+        cached, because any job can claim any Slurm job id.
+        """
         self._minute = self._waited = 0.0
-        """When the current minute began, and how long Slurm has kept us waiting in it. That is limited, so
-        that the number of jobs does not multiply the delay of a poll."""
+        """When the current minute began, and how long squeue has blocked us during it. That wait is capped,
+        so that the number of jobs does not multiply the delay of a poll.
+        """
 
     def end_time(self, labels: Mapping[str, str], told: float | None) -> float | None:
-        """When a job's allocation ends; None if it has no limit or the limit is unknown.
+        """Return when a job's allocation ends, or None if it has no limit or the limit is unknown.
 
         :param labels: the job's labels.
         :param told: the end time known at the job's start; applies until Slurm answers.

@@ -71,7 +71,7 @@ class StateDamagedError(CwError):
 
 
 def make_private_dir(folder: Path) -> Path:
-    """Create a folder that only root can access."""
+    """Create a folder that only root can access, and return it."""
     try:
         for parent in reversed(folder.parents):
             if not parent.exists():
@@ -88,7 +88,7 @@ def require_root() -> None:
 
 
 def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
-    """Replace a document: readers see the old or the new one; if `durable`, even after a crash."""
+    """Replace a JSON file atomically. With `durable`, the new content also survives a crash."""
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -110,7 +110,7 @@ def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make its entries survive a crash."""
+    """Sync a folder, so that its entries survive a crash."""
     directory = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)
@@ -119,7 +119,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def read_json(path: Path) -> Any:
-    """A document, or None when there is none."""
+    """Return the content of a JSON file, or None if the file does not exist."""
     try:
         return json.loads(path.read_text())
     except FileNotFoundError:
@@ -143,8 +143,10 @@ def read_record(path: Path, form: type[T]) -> T | None:
 
 
 def read_typed(path: Path, form: type[T]) -> T | None:
-    """As :func:`read_record`, for records that are listed together: a field of the wrong type must fail this
-    one, and not whoever uses the list."""
+    """Load a record as :func:`read_record` does, and also check the types of its fields.
+
+    Use it for records that are listed together: a wrong type must fail that one record, not the list's user.
+    """
     record = read_record(path, form)
     for part in fields(form) if record else ():
         value, kind = getattr(record, part.name), str(part.type)
@@ -152,12 +154,12 @@ def read_typed(path: Path, form: type[T]) -> T | None:
         if fits and kind in ("list[str]", "dict[str, str]"):
             fits = all(isinstance(one, str) for one in (value.values() if isinstance(value, dict) else value))
         if not fits:
-            raise StateDamagedError(path=path, why=f"its {part.name} is no {kind}")
+            raise StateDamagedError(path=path, why=f"its field {part.name} is not of type {kind}")
     return record
 
 
 def _lock_holder(fd: int) -> list[str]:
-    """The pid and command line of a file's flock(2) holder, from proc_locks(5); empty if unknown."""
+    """Describe the process that holds a file's flock(2), from proc_locks(5). Return [] if it is unknown."""
     file = os.fstat(fd)
     wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
     with suppress(OSError):
@@ -171,7 +173,10 @@ def _lock_holder(fd: int) -> list[str]:
 
 
 def _lock(fd: int) -> None:
-    """Waits only for shared holders, which just look whether the lock is held (`presence.is_held`)."""
+    """Take an exclusive flock(2), or raise BlockingIOError if another process has one.
+
+    Waits only for shared locks, which `lock_is_held` takes for an instant.
+    """
     for _ in range(_LOCK_TRIES):
         with suppress(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

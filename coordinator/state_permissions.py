@@ -25,9 +25,9 @@ _WRITABLE = stat.S_IWGRP | stat.S_IWOTH
 
 
 def secure_state_dir(path: Path) -> None:
-    """Close a state directory that is open to others. One that does not exist is left to its creator.
+    """Remove other users' access to the state directory. Do nothing if it does not exist yet.
 
-    :raises UntrustedPathError: it is another user's, holds another user's records, or can't be closed.
+    :raises UntrustedPathError: it is another user's, holds another user's records, or can't be restricted.
     """
     try:
         fd = os.open(check_parents(path), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -44,7 +44,9 @@ def secure_state_dir(path: Path) -> None:
 
 
 def _our_uid_in(folder: int) -> int | None:
-    """Who owns what we create in a folder: a file server may map root to another uid (exports(5))."""
+    """Return the uid that owns files we create in a folder: a file server may map root to another
+    (exports(5)).
+    """
     with suppress(OSError), tempfile.TemporaryFile(dir=f"/proc/self/fd/{folder}") as probe:
         return os.fstat(probe.fileno()).st_uid
     return None
@@ -52,7 +54,7 @@ def _our_uid_in(folder: int) -> int | None:
 
 def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
     mode, names = stat.S_IMODE(seen.st_mode), set(os.listdir(fd))
-    # Somebody may have named /tmp or a project's folder: closing that would lock its users out.
+    # Somebody may have named /tmp or a project's folder: restricting that would lock its users out.
     real = path.resolve()
     volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777
     others = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
@@ -69,7 +71,7 @@ def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
             path=path, why=f"others can write it, and its mode {mode:04o} can't be changed"
         )
     try:
-        if folders or mode & _WRITABLE:  # again: something may have slipped in before the door closed
+        if folders or mode & _WRITABLE:  # again: somebody may have added a file before the chmod
             for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, seen.st_uid):
                 with suppress(OSError):
                     folder.chmod(0o700)
@@ -81,7 +83,7 @@ def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
 
 
 def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
-    """The folders that others can reach below some names, each before its entries are read.
+    """Yield the folders below `names` that other users can access, each before its entries are read.
 
     :raises UntrustedPathError: an entry is another user's.
     """

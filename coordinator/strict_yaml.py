@@ -1,4 +1,4 @@
-"""YAML without surprises: an unquoted word means exactly what it says.
+"""A strict YAML reader, in which every unquoted scalar is a string.
 
 PyYAML follows YAML 1.1, where `1:30` is 90, `010` is 8, `on` is true and `2026-01-02` is a date. Here all of
 these are strings, as if quoted, and callers parse numbers and booleans themselves. Only an empty value,
@@ -16,12 +16,12 @@ import yaml
 from cw_snapshot.coordinator.input_files import MAX_DEPTH, MAX_LISTED_ERRORS, TOO_DEEP
 
 KeyPath = Sequence[int | str]
-"""Keys and indexes that lead to a value."""
+"""The keys and list indexes that lead from a document's root to a value."""
 
 MAX_VALUES = 100_000
 _TOO_MANY = f"has more than {MAX_VALUES:,} values with its aliases, the limit on values in a YAML file"
 _CHARACTERS_OF_A_VALUE = 64
-"""A longer text counts as several values."""
+"""A scalar counts as one more value toward `MAX_VALUES` for each run of this many characters."""
 _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
@@ -69,7 +69,7 @@ _StrictLoader.yaml_implicit_resolvers = {
 
 
 class YamlError(ValueError):
-    """Invalid YAML."""
+    """The text is not valid YAML, or exceeds a limit on its size."""
 
     def __init__(self, mistakes: Sequence[tuple[int | None, KeyPath, str]]) -> None:
         super().__init__("; ".join(what for _, _, what in mistakes))
@@ -78,7 +78,7 @@ class YamlError(ValueError):
 
 
 def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
-    """The nodes of a document, which know their lines, and its value.
+    """Parse YAML. Return the root node, which has the line numbers, and the document's value.
 
     :raises YamlError: lists all errors, or only the first.
     """
@@ -104,7 +104,7 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
 
 
 def key_lines(root: yaml.Node | None) -> dict[str, int]:
-    """The line of each key of a mapping."""
+    """Return the line of each key of a mapping."""
     pairs = root.value if isinstance(root, yaml.MappingNode) else []
     return {key.value: key.start_mark.line + 1 for key, _ in pairs if isinstance(key, yaml.ScalarNode)}
 
@@ -126,7 +126,7 @@ def _describe_error(error: yaml.YAMLError) -> str:
 
 
 def _duplicate_keys(root: yaml.Node | None) -> Iterator[tuple[int, KeyPath]]:
-    """The lines and paths of duplicate keys."""
+    """Yield the lines and paths of duplicate keys."""
     seen: set[int] = set()
     left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
     while left:

@@ -17,9 +17,9 @@ from pathlib import Path
 
 _NICEST = 19
 _MINIMUM_SHARE_NICE = 10
-"""Nice value that gives a tenth of a core beside one busy thread of the usual priority."""
+"""The nice value that gives a thread a tenth of a core beside one busy thread of normal priority."""
 _POLL_SECONDS = 5.0
-"""Seconds."""
+"""Seconds between two checks for starved threads."""
 _MIN_SHARE = 0.05
 
 _yielding: set[int] = set()
@@ -50,8 +50,10 @@ def yield_to_job() -> None:
 
 @contextmanager
 def normal_priority() -> Iterator[None]:
-    """Meanwhile no thread yields: the job is stopped until they are done, and only its neighbours would get
-    the CPUs."""
+    """Run the background threads at normal priority within this context.
+
+    Use it while the job is stopped until they finish: yielding would only give the CPUs to other jobs.
+    """
     with _lock:
         _job_waits.set()
         _set_policy_of_all(os.SCHED_OTHER, os.getpriority(os.PRIO_PROCESS, 0))
@@ -75,20 +77,22 @@ def _set_policy(thread: int, policy: int, nice: int) -> None:
 
 
 def is_starved(before: SchedulerTimes, now: SchedulerTimes) -> bool:
-    """Whether a thread mostly waited and hardly ran between two samples."""
+    """Return whether a thread mostly waited and hardly ran between two samples."""
     ran, waited = now.ran - before.ran, now.waited - before.waited
     return waited > _POLL_SECONDS / 2 and ran < _MIN_SHARE * waited
 
 
 def grant_minimum_share(thread: int) -> None:
-    """Give a yielding thread a small CPU share."""
+    """Give a starved background thread a small CPU share."""
     if not _job_waits.is_set():
         _set_policy(thread, os.SCHED_BATCH, _MINIMUM_SHARE_NICE)
 
 
 def scheduler_times(thread: int) -> SchedulerTimes | None:
-    """The times of one of our threads; None if it has exited. See proc_pid_schedstat in the kernel's
-    Documentation/scheduler/sched-stats.rst."""
+    """Return the scheduler times of one of our threads, or None if it has exited.
+
+    Source: the kernel's Documentation/scheduler/sched-stats.rst.
+    """
     try:
         ran, waited, _ = Path(f"/proc/self/task/{thread}/schedstat").read_text().split()
     except (OSError, ValueError):
@@ -97,7 +101,7 @@ def scheduler_times(thread: int) -> SchedulerTimes | None:
 
 
 def _monitor_starvation() -> None:
-    """Monitor the yielding threads until all have exited."""
+    """Watch the background threads until all have exited, and raise their priority if one starves."""
     before: dict[int, SchedulerTimes] = {}
     while True:
         time.sleep(_POLL_SECONDS)

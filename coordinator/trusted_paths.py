@@ -1,4 +1,4 @@
-"""Who could have written the paths that the administrator names: settings, keys, the state directory.
+"""Checks on who can write the paths that root trusts: settings, keys and the state directory.
 
 A path that any user could have planted is refused. A path that one user or group controls may be the
 administrator's choice (a home folder, a container's volume) and draws a warning. Paths are checked from the
@@ -34,7 +34,7 @@ class UntrustedPathError(CwError):
 
 
 def other_writers(seen: os.stat_result) -> str:
-    """Who can write a file or folder besides root and the caller; empty for nobody."""
+    """Describe who can write a file or folder besides root and the caller. Return "" if nobody can."""
     if seen.st_mode & stat.S_IWOTH:
         return "every user"
     if is_foreign(seen):
@@ -50,7 +50,7 @@ def warn_once(message: str) -> None:
 
 
 def check_parents(path: Path) -> Path:
-    """Check the folders and links that lead to a path; returns it without links.
+    """Check the folders and symbolic links that lead to a path, and return the resolved path.
 
     :raises UntrustedPathError: one of the links is another user's.
     :raises OSError: the path leads nowhere.
@@ -86,7 +86,7 @@ def check_file(path: Path) -> None:
 
 
 def refuse_foreign_links(path: Path) -> None:
-    """Check a path that is about to be created.
+    """Check that a path which is about to be created leads through no other user's symbolic link.
 
     :raises UntrustedPathError: it leads through another user's symbolic link.
     """
@@ -95,12 +95,12 @@ def refuse_foreign_links(path: Path) -> None:
 
 
 def _read_only(path: Path) -> bool:
-    """Kubernetes mounts a ConfigMap read-only, with mode 0777."""
+    """Return whether a path is on a read-only mount. Kubernetes mounts a ConfigMap so, with mode 0777."""
     return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
 def _path_components(path: Path) -> Iterator[Path]:
-    """Every name that the kernel looks up for a path (path_resolution(7))."""
+    """Yield every path that the kernel looks up to resolve `path` (path_resolution(7))."""
     names, here, links = list(path.absolute().parts[::-1]), Path("/"), 0
     while names:
         step = Path(os.path.normpath(here / names.pop()))

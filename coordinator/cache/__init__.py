@@ -1,1 +1,5 @@
-"""Agents' caches of repository objects, and the backends that use them (docs/internals/cache.md)."""
+"""The agents' caches of recent snapshots, which let a job recover without waiting for the store.
+
+Start with `node_cache` (the files on one node). `write_backend` fills it during a take, `read_backend` reads
+from the nearest copy, `peers` serves it to other nodes. See docs/internals/cache.md.
+"""

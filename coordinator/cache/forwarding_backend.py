@@ -1,4 +1,4 @@
-"""The base of backends that stand in front of the store."""
+"""The base class of the backends that wrap the store's backend with a cache."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cw_snapshot.storage.pages import Bytes
 
 
 class ForwardingBackend(Backend):
-    """Passes everything on to the store at `url`, which it opens only when needed."""
+    """A backend that forwards every call to the store at `url`, which it opens on first use."""
 
     def __init__(self, url: str) -> None:
         self._url = url

@@ -1,4 +1,4 @@
-"""A node's cache: one folder, a *shelf*, for each take. Shelves of a job share objects by hard links.
+"""A node's cache, with one folder (an *entry*) for each take. Entries of a job share objects by hard links.
 
 The agent and its workers use it at the same time; flock(2) on the folders keeps them apart. Nothing is
 synced, because every reader verifies what it gets.
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 PIN = "pin.json"
 DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
-"""Files beside a pin: its snapshot was committed; a newer one was; its job has left; or was not here."""
+"""Flag files beside a pin. `durable`: the snapshot was committed. `superseded`: a newer one was. `idle`: the
+job has left this node. `partner`: the job did not run here, and this node only holds a second copy."""
 _OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|manifests)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
@@ -60,9 +61,9 @@ def _locked(folder: Path, how: int) -> Iterator[None]:
 
 
 class NodeCache:
-    """Methods that write raise OSError or CwError.
+    """The cache of one node. Methods that write raise OSError or CwError.
 
-    :param limit: bytes.
+    :param limit: the cache's maximum size in bytes.
     """
 
     def __init__(self, folder: Path, limit: int) -> None:
@@ -71,13 +72,15 @@ class NodeCache:
 
     @classmethod
     def of(cls, node: str, settings: Settings) -> NodeCache:
-        """`cache_dir` may hold other things, so we only touch a folder of our own in it."""
+        """Return a node's cache. It gets a folder of its own within `cache_dir`, which may hold
+        other files.
+        """
         named = settings.cache_dir
         return cls(named / f"cw-cache-{node}" if named else settings.state_dir / "cache", settings.cache_size)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Needed to add, pin or remove a shelf, and to claim room."""
+        """Hold the cache's lock, which is needed to add, pin or remove an entry, and to reserve space."""
         refuse_foreign_links(self.folder)
         if who := other_writers(make_private_dir(self.folder).lstat()):
             raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
@@ -92,18 +95,24 @@ class NodeCache:
         return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
 
     def open(self, job: str, name: str) -> BufferedReader:
-        """An object from any shelf of a job. :raises FileNotFoundError: none has it."""
+        """Open an object from any cache entry of a job.
+
+        :raises FileNotFoundError: no entry has the object.
+        """
         for shelf in self.entries(job):
             with suppress(FileNotFoundError):
                 return shelf.path(name).open("rb")
         raise FileNotFoundError(f"{name} is not in the cache")
 
     def used_bytes(self) -> int:
-        """Bytes."""
+        """Return the bytes in use, counting hard-linked objects once."""
         return sum({s.st_ino: s.st_size for shelf in self.entries() for _, s in shelf.files()}.values())
 
     def make_room(self, size: int) -> None:
-        """With the lock: evict shelves that nobody relies on, those without a pin first."""
+        """Evict entries until `size` more bytes fit. The caller holds the cache's lock.
+
+        Unpinned entries go first, then superseded and idle ones. Other entries are never evicted.
+        """
         spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
         spare.sort(key=lambda shelf: (shelf.pinned, shelf.name))
         while self.used_bytes() + size > self.limit:
@@ -113,7 +122,7 @@ class NodeCache:
 
 
 class CacheEntry:
-    """What a node keeps of one take."""
+    """The folder with the objects that a node caches for one take."""
 
     def __init__(self, cache: NodeCache, folder: Path) -> None:
         self._cache = cache
@@ -130,13 +139,13 @@ class CacheEntry:
                     yield entry.name, entry.stat()
 
     def objects(self) -> dict[str, int]:
-        """Bytes by name."""
+        """Return the size in bytes of each object, by name."""
         sizes = {name.replace("_", "/"): seen.st_size for name, seen in self.files()}
         return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Create the shelf if necessary, and keep it from being removed."""
+        """Create the entry if necessary, and protect it from removal within this context."""
         with self._cache.locked():
             make_private_dir(self.folder.parent)
             fd = os.open(make_private_dir(self.folder), os.O_RDONLY | os.O_DIRECTORY)
@@ -148,13 +157,13 @@ class CacheEntry:
 
     @property
     def busy(self) -> bool:
-        """With the cache's lock: whether somebody holds it."""
+        """Return whether some process is within :meth:`in_use`. The caller holds the cache's lock."""
         with suppress(BlockingIOError), _locked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
             return False
         return True
 
     def put(self, name: str, data: Bytes) -> None:
-        """Add an object while holding the shelf."""
+        """Add an object to the entry. Call it within :meth:`in_use`."""
         target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
         try:
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -168,7 +177,7 @@ class CacheEntry:
             partial.unlink(missing_ok=True)
 
     def link_existing(self, name: str, size: int) -> bool:
-        """Link an object from another shelf of the job. Returns whether this one has it now."""
+        """Hard-link an object from another entry of the same job. Return whether this entry has it now."""
         for shelf in [self, *self._cache.entries(self.job)]:
             with suppress(FileNotFoundError, FileExistsError):
                 if shelf.path(name).stat().st_size == size:
@@ -182,13 +191,13 @@ class CacheEntry:
         return (self.folder / PIN).exists()
 
     def pin(self, document: dict[str, Any]) -> None:
-        """Pin the shelf while holding it."""
+        """Write the entry's pin file. Call it within :meth:`in_use`."""
         with self._cache.locked():
             self._cache.make_room(len(json.dumps(document, indent=1)) + 1)
             write_json(self.folder / PIN, document, durable=False)
 
     def read_pin(self) -> Any:
-        """None if there is none; empty if it is not JSON."""
+        """Return the content of the pin file: None if there is no pin, {} if it is not valid JSON."""
         try:
             return json.loads((self.folder / PIN).read_bytes())
         except FileNotFoundError:
@@ -204,7 +213,7 @@ class CacheEntry:
         (self.folder / flag).touch(0o600)
 
     def remove(self) -> None:
-        """With the cache's lock. A held shelf only loses its pin."""
+        """Delete the entry, or only its pin if it is in use. The caller holds the cache's lock."""
         (self.folder / PIN).unlink(missing_ok=True)
         if not self.busy:
             shutil.rmtree(self.folder)

@@ -1,7 +1,7 @@
-"""Reading from the cache of another node.
+"""The server and client through which one node reads from another node's cache.
 
 A client names a job and proves that it has that job's key, which only the coordinator hands out. Requests are
-sealed. Objects follow as the repository stores them, by sendfile(2): their readers verify them by hash.
+encrypted. Objects follow as the repository stores them, by sendfile(2): their readers verify them by hash.
 """
 
 from __future__ import annotations
@@ -80,19 +80,22 @@ def _receive(link: socket.socket, length: int) -> memoryview:
 
 
 class CachePeer:
-    """One job's objects in another node's cache. Thread-safe.
+    """A client for one job's objects in another node's cache. Thread-safe.
 
-    :param key: in hex.
+    :param key: the job's key for that cache, in hex.
     """
 
     def __init__(self, job: str, host: str, port: int, key: str) -> None:
         self._job, self._address, self._key = job, (host, port), bytes.fromhex(key)
         self._idle: list[tuple[socket.socket, EncryptedConnection]] = []
         self.failed = False
-        """The last request got no answer."""
+        """Whether the last request got no answer."""
 
     def read(self, name: str, offset: int, length: int) -> memoryview:
-        """:raises OSError: the node does not answer, or lacks these bytes."""
+        """Read a byte range of a cached object.
+
+        :raises OSError: the node does not answer, or lacks these bytes.
+        """
         link = None
         try:
             link, sealed = self._connection()

@@ -1,4 +1,6 @@
-"""The pin: all that a recovery needs to know of a cached snapshot when the store is away."""
+"""Cache pins: the metadata with which a recovery restores a cached snapshot while the store is
+unreachable.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +20,26 @@ SCHEMA = "cw-snapshot/cache-pin/1"
 
 @dataclass(frozen=True, slots=True)
 class CachePin:
+    """The description of one cached snapshot. A cache entry that has a pin is complete on its node."""
+
     job: str
     snapshot: str
     repository: str
-    """Its address, without options."""
+    """The repository's address, without options."""
     objects: dict[str, int]
-    """Bytes of each pack, index and manifest, on whichever node."""
+    """The size in bytes of each pack, index and manifest of the snapshot, whichever node caches it."""
     small: dict[str, str] = field(repr=False)
-    """Config, keys and the draft of the commit by name, as the store has them, in base64."""
+    """The repository's config and keys and the snapshot's pending commit, by object name, in base64."""
 
     @property
     def ref(self) -> SnapshotRef:
         return SnapshotRef(self.job, self.snapshot)
 
     def pending_commit(self, sealer: RepositoryCipher) -> Commit:
-        """:raises IntegrityError: it is damaged, or of another repository."""
+        """Decode the snapshot's commit, which may not be in the store yet.
+
+        :raises IntegrityError: the commit is damaged, or belongs to another repository.
+        """
         return decode_commit(b64decode(self.small[self.ref.name]), self.ref, sealer)
 
     def to_json(self) -> dict[str, Any]:
@@ -41,7 +48,7 @@ class CachePin:
 
     @classmethod
     def from_json(cls, document: Any) -> CachePin | None:
-        """None if it is damaged, or of another version."""
+        """Parse a pin file. Return None if it is damaged or has another schema version."""
         try:
             intact = (document["schema"], document["checksum"]) == (SCHEMA, _checksum(document["pin"]))
             return cls(**document["pin"]) if intact else None
@@ -54,7 +61,7 @@ def _checksum(body: Any) -> str:
 
 
 def config_and_keys(store: Backend) -> dict[str, str]:
-    """The objects that open a repository, for :attr:`CachePin.small`."""
+    """Read the objects that are needed to open a repository, encoded for :attr:`CachePin.small`."""
     names = [layout.CONFIG, *(found.name for found in store.list(layout.KEYS))]
     return {name: b64encode(store.get_range(name)).decode() for name in names}
 
@@ -62,8 +69,11 @@ def config_and_keys(store: Backend) -> dict[str, str]:
 def choose_replica_nodes(
     nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]
 ) -> list[str]:
-    """The two nodes that keep an object: those that have it, then those that need most of it, then the next
-    in the ring, which spreads the copies evenly."""
+    """Choose the two nodes that cache an object.
+
+    Nodes that already have it come first, then those that need most of it, then the next in the ring, which
+    spreads the copies evenly.
+    """
 
     def merit(node: str) -> tuple[bool, int]:
         return node in having, needs.get(node, 0)

@@ -20,26 +20,28 @@ from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.pages import Bytes
 
 _STORE = ""
-"""Among the names of nodes."""
+"""Stands for the store in a list of node names."""
 
 
 @dataclass(frozen=True, slots=True)
 class CacheLocations:
-    """Where a job's objects are cached; fit for JSON."""
+    """Where a job's objects are cached. Serialisable as JSON."""
 
     job: str
     peers: dict[str, tuple[str, int, str]] = field(repr=False)
-    """By node: host, port and key."""
+    """The host, port and key of each node's cache server, by node name."""
     objects: dict[str, tuple[int, list[str]]]
-    """By name: bytes, and the nodes that have it."""
+    """By object name: its size in bytes, and the nodes that cache it."""
     small: dict[str, str] = field(default_factory=dict, repr=False)
     """Config, keys and commits by name, in base64."""
     whole: bool = False
-    """The reader needs no other objects, so listings leave the store alone."""
+    """Whether these are all the objects that the reader needs, so that listings need not ask the store."""
 
 
 class NearestFirstBackend(ForwardingBackend):
-    """Writes go to the store.
+    """A backend that reads from this node's cache, then from other nodes' caches, then from the store.
+
+    Writes go straight to the store.
 
     :param node: this node, whose cache is `own`.
     """

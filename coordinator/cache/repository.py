@@ -9,7 +9,10 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 
 class CachedRepository(Repository):
-    """:param whole: by snapshot, for those that can be read without the store's index."""
+    """A repository that also knows which nodes cache each snapshot.
+
+    :param whole: the cache locations of each snapshot that can be read without the store's index.
+    """
 
     def __init__(
         self, backend: NearestFirstBackend, opened: Repository, whole: Mapping[str, CacheLocations]
@@ -21,6 +24,9 @@ class CachedRepository(Repository):
         return self._whole.get(snapshot, self._others)
 
     def use_store_index(self, snapshot: str) -> bool:
-        """From now on, find a durable snapshot's chunks by the store's index. The cached one has no copy
-        there, and may name packs that a prune has replaced. Returns whether that is a change."""
+        """Look up a durable snapshot's chunks in the store's index from now on. Return whether that is a
+        change.
+
+        The cached index has no copy in the store, and may name packs that a prune has replaced.
+        """
         return self._whole.pop(snapshot, None) is not None

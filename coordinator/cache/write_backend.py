@@ -20,7 +20,7 @@ _POLL_SECONDS = 0.1
 
 
 class CacheDamagedError(CwError):
-    """{path} was damaged or deleted before its upload.
+    """The cached file {path} was damaged or deleted before its upload.
 
     Fix: check the disk or memory behind `cache_dir`, and take again.
     """
@@ -30,7 +30,9 @@ class CacheDamagedError(CwError):
 
 
 class WriteBehindBackend(ForwardingBackend):
-    """For one `TreeWriter`. Unlike other backends, nothing is durable before :meth:`drain` returns.
+    """A backend for one `TreeWriter` that writes to the cache and uploads in the background.
+
+    Unlike with other backends, nothing is durable before :meth:`drain` returns.
 
     The store still gets an index or manifest only after all packs before it. Once the cache fails, packs go
     straight to the store.
@@ -45,7 +47,7 @@ class WriteBehindBackend(ForwardingBackend):
         self._uploads: dict[Future[None], int] = {}
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
-        """Why the cache lacks something."""
+        """The errors that kept objects out of the cache."""
         self._try_cache(lambda: self._held.enter_context(shelf.in_use()))
 
     def _try_cache(self, action: Callable[[], object]) -> bool:

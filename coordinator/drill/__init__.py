@@ -1,4 +1,4 @@
-"""Trial restores in isolation.
+"""Drills: trial restores of a snapshot in isolation, which never touch the running job or its files.
 
-Never touches the running job or its files.
+Start with `run`.
 """

@@ -42,7 +42,7 @@ class NoDrillLabError(CwError):
 
 
 def local_copy(repository: Repository, commit: Commit, folder: Path, settings: Settings) -> Repository:
-    """The snapshot in a repository of its own, in a new folder, with a key that nobody will know.
+    """Copy a snapshot into a new local repository with a throwaway key, and return that repository.
 
     The drill's nodes can't reach the store.
     """
@@ -90,7 +90,10 @@ def restore_on_lab(
 def restore_despite_changed_files(
     commit: Commit, site: Executor, repository: Repository, progress: ProgressSink
 ) -> list[str]:
-    """Truncate files where possible, else use them as they are. Returns the messages about the latter."""
+    """Restore a snapshot, truncating the job's files where possible and otherwise using them as they are.
+
+    Return a message for each file that was used as it is.
+    """
     changed: list[str] = []
     for files in (FilePolicy.REWIND, FilePolicy.KEEP):
         try:

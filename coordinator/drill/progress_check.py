@@ -19,7 +19,9 @@ _POLL = timedelta(milliseconds=100)
 
 @dataclass(frozen=True, slots=True)
 class RankActivity:
-    """One rank while it was watched; of a job without ranks, all its processes together."""
+    """The activity of one rank during a drill. For a job without ranks, that of all its processes
+    together.
+    """
 
     rank: int | None
     processes: int
@@ -38,7 +40,7 @@ class DrillReport:
     """How the job ended while it was watched; empty if it kept running."""
     ranks: list[RankActivity] = field(default_factory=list)
     output_bytes: int = 0
-    """What it printed into its logs."""
+    """How many bytes the job wrote to its logs."""
     changed_files: list[str] = field(default_factory=list)
     """Files whose content at the snapshot is lost. The drill used them as they are now; a restore asks what
     to do (`--files`)."""
@@ -85,7 +87,7 @@ def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: tim
 
 
 def _ended_trees(job: str, stores: Sequence[JobStore]) -> list[JobView]:
-    """The trees that have ended."""
+    """Return the trees that have ended."""
     return [view for store in stores if not (view := store.find(job)).runs]
 
 
@@ -110,7 +112,9 @@ def _rank(member: TreeProcess) -> int | None:
 
 
 def _cpu_seconds(members: Sequence[TreeProcess]) -> float:
-    """Seconds that processes have run, to the nanosecond: a rank that only waits for others wakes rarely."""
+    """Return the CPU seconds that processes have used, to the nanosecond: a rank that only waits wakes
+    rarely.
+    """
     total = 0
     for member in members:
         with suppress(procfs.ProcessGoneError, OSError):
@@ -121,7 +125,7 @@ def _cpu_seconds(members: Sequence[TreeProcess]) -> float:
 
 
 def _log_bytes(job: str, stores: Sequence[JobStore]) -> int:
-    """Bytes in the logs of all trees."""
+    """Return the total size in bytes of the logs of all trees."""
     total = 0
     for store in stores:
         with suppress(OSError):

@@ -1,1 +1,4 @@
-"""What failures cost a fleet, and what helps most: `policy explain --goodput`."""
+"""Estimates of the GPU time that failures cost a fleet, with snapshots, checkpoints or migration.
+
+`models` has the simulation, `inputs` reads its input file, and `examples` has the built-in inputs.
+"""

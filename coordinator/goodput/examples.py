@@ -9,7 +9,9 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class GoodputInput:
-    """A value as the file spells it. A `fitted` one was chosen so that a published result comes out."""
+    """An input value as the file spells it, with its origin. A `fitted` one was chosen to match a published
+    result.
+    """
 
     value: str
     origin: Literal["published", "fitted", "assumption", "yours"]
@@ -18,7 +20,9 @@ class GoodputInput:
 
 @dataclass(frozen=True, slots=True)
 class PublishedResult:
-    """Somebody else's result for a strategy, and the model and field that correspond to it."""
+    """A result that others have published for a strategy, and the model and field of ours that correspond to
+    it.
+    """
 
     strategy: str
     model: Literal["simulated", "linear"]
@@ -113,4 +117,4 @@ PUBLISHED: Mapping[str, tuple[PublishedResult, ...]] = {
         PublishedResult("checkpoints+migration", "linear", "loss", 0.103),
     ),
 }
-"""Only printed beside our results; the models never see them."""
+"""The published results for each example. They are printed beside ours; the models never see them."""

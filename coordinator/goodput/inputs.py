@@ -1,4 +1,4 @@
-"""Printing and reading the file of inputs."""
+"""Reading and printing the YAML file with the inputs of the goodput models."""
 
 from __future__ import annotations
 
@@ -93,9 +93,9 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
     "snapshot_pause": (_seconds, "How long a take stops the job"),
     "snapshot_lag": (_seconds, "From the end of that pause until the snapshot survives a failure"),
     "snapshot_restart": (_seconds, "From a failure to the first step after a restore, with detection"),
-    "migration_share": (_share, "Failures that a move avoids, so that no work is redone"),
-    "migration_pause": (_seconds, "How long a move stops the job"),
-    "spares": (partial(_count, least=0, most=100_000), "Spare nodes; each failure or move uses one"),
+    "migration_share": (_share, "Failures that a migration avoids, so that no work is redone"),
+    "migration_pause": (_seconds, "How long a migration stops the job"),
+    "spares": (partial(_count, least=0, most=100_000), "Spare nodes; each failure or migration uses one"),
     "spare_cost": (_share, "Share of a spare's price that you bear: less if it runs preemptible work"),
     "spare_refill": (_seconds, "Time until a used spare is replaced"),
     "wait_without_spare": (_seconds, "Extra time to get a node when no spare is left"),
@@ -105,7 +105,7 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class GoodputInputs:
-    """An example, with the user's changes."""
+    """The inputs of a built-in example, with the user's changes applied."""
 
     example: str
     values: Mapping[str, GoodputInput]
@@ -116,12 +116,14 @@ class GoodputInputs:
         return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
 
     def published(self) -> tuple[PublishedResult, ...]:
-        """The published results for these inputs; none once more than the seed is changed."""
+        """Return the published results for these inputs; none once more than the seed is changed."""
         changed = {name for name, given in self.values.items() if given.origin == "yours"}
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
 
     def without_unit(self) -> list[str]:
-        """The times that are plain numbers: they count as seconds, but minutes or hours may be meant."""
+        """Return the names of durations given without a unit. They count as seconds, but the user may mean
+        otherwise.
+        """
         plain = {name: given.value.partition("@")[0] for name, given in self.values.items()}
         return [name for name, text in plain.items() if _is_plain_time(name, text)]
 
@@ -137,7 +139,10 @@ class GoodputInputs:
 
 
 def read_inputs(path: Path) -> GoodputInputs:
-    """:raises GoodputInputsError: lists all errors."""
+    """Read and check a file of goodput inputs.
+
+    :raises GoodputInputsError: lists all errors.
+    """
     try:
         text = GOODPUT.read(path).decode()
     except (OSError, UnicodeDecodeError) as error:
@@ -147,7 +152,8 @@ def read_inputs(path: Path) -> GoodputInputs:
 
 
 def parse_inputs(text: str, path: Path) -> GoodputInputs:
-    """A value that equals the example's keeps its origin, so a fitted one stays labelled.
+    """Parse goodput inputs. A value that equals the example's keeps its origin, so a fitted one stays
+    labelled.
 
     :raises GoodputInputsError: lists all errors.
     """

@@ -16,7 +16,7 @@ from typing import Literal
 from cw_snapshot.coordinator.policy.schedule.interval import choose_interval, lost_fractions
 
 MAX_FAILURES = 5000
-"""The largest `work / mtbf`. With the next three, it bounds the failures drawn for a strategy: a million."""
+"""The largest `work / mtbf`. With the next three constants, it limits a simulation to a million failures."""
 _SLOWEST = 10
 _FEWEST_RUNS = 20
 _SAMPLE = 20_000
@@ -27,7 +27,7 @@ Interval = float | Literal["optimal", "off"]
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The inputs, which inputs.py describes. `mtbf` is that of the whole job."""
+    """The parsed inputs of the models; inputs.py describes each. `mtbf` is that of the whole job."""
 
     gpus: int
     gpus_per_node: int
@@ -68,7 +68,9 @@ class _Strategy:
 
 @dataclass(frozen=True, slots=True)
 class LossEstimate:
-    """One model's answer. `loss`, its `parts` and its 95% `margin` are shares of the paid GPU time."""
+    """The loss that one model estimates. `loss`, its `parts` and its 95% `margin` are shares of the paid GPU
+    time.
+    """
 
     loss: float
     margin: float
@@ -81,7 +83,10 @@ class LossEstimate:
 
 @dataclass(frozen=True, slots=True)
 class StrategyResult:
-    """One strategy. An estimate is None above a loss of 90%, the interval if the job never saves."""
+    """Both models' estimates for one strategy.
+
+    An estimate is None if the loss exceeds 90%. The interval is None if the job never saves its state.
+    """
 
     strategy: str
     interval_seconds: float | None
@@ -90,7 +95,7 @@ class StrategyResult:
 
 
 def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
-    """Both models' answers for each strategy that the fleet has."""
+    """Estimate the loss of each strategy that the inputs allow, with both models."""
     return [
         StrategyResult(
             s.name, s.interval if s.interval < fleet.work else None, _simulate(fleet, s), _linear(fleet, s)
@@ -100,7 +105,7 @@ def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
 
 
 def best_strategies(results: list[StrategyResult]) -> list[str]:
-    """The strategy with the least simulated loss, then those that the simulation can't tell from it."""
+    """Return the strategy with the least simulated loss, then those within the simulation's margin of it."""
     ranked = sorted(((r.simulated, r.strategy) for r in results if r.simulated), key=lambda e: e[0].loss)
     if not ranked:
         return []
@@ -134,7 +139,7 @@ def _optimal(fleet: Fleet, pause: float, lag: float, moved: float) -> float:
 
 
 def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
-    """Failure rate times the mean cost of a failure, as the published calculators have it."""
+    """Estimate the loss as failure rate times mean cost of a failure, as the published calculators do."""
     paused, redone = lost_fractions(
         s.interval, s.pause, fleet.mtbf / (1 - s.moved) if s.moved < 1 else math.inf
     )
@@ -176,7 +181,10 @@ def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
 def _run(
     fleet: Fleet, s: _Strategy, random: Random, budget: float, lost: dict[str, float]
 ) -> tuple[float, int]:
-    """One job's wall time (infinite beyond `budget`) and failures. Adds its lost seconds to `lost`."""
+    """Simulate the job once. Return its wall time (infinite beyond `budget`) and its number of failures.
+
+    The lost seconds are added to `lost`.
+    """
     pauses = (math.ceil(fleet.work / s.interval) - 1) * s.pause
     lost["pauses"] += pauses
     # `done` and `saved` are times in an undisturbed run, which includes the pauses.

@@ -25,7 +25,9 @@ Pair = tuple[T | None, T | None]
 
 @dataclass(frozen=True, slots=True)
 class ListDiff(Generic[T]):
-    """Items found only in the first or only in the second. A changed item is in both lists."""
+    """The items that are only in the first list (`went`) or only in the second (`came`). A changed item is in
+    both.
+    """
 
     went: tuple[T, ...]
     came: tuple[T, ...]
@@ -33,7 +35,7 @@ class ListDiff(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class ProcessDiff:
-    """A process that is in both snapshots, or in one."""
+    """The differences of one process between two snapshots. It may be missing from one of them."""
 
     pid: Pair[int]
     command: tuple[str, ...]
@@ -44,7 +46,7 @@ class ProcessDiff:
 
 @dataclass(frozen=True, slots=True)
 class TreeDiff:
-    """A tree that is in both snapshots, or in one."""
+    """The differences of one tree between two snapshots. It may be missing from one of them."""
 
     node: Pair[str]
     processes: tuple[ProcessDiff, ...]
@@ -53,11 +55,11 @@ class TreeDiff:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDiff:
-    """Two snapshots side by side."""
+    """The differences between two snapshots."""
 
     trees: tuple[TreeDiff, ...]
     pages: PageDiff
-    """Summed over all processes; shared pages count for each."""
+    """The page counts summed over all processes. A shared page counts once for each process."""
     chunks: ChunkDiff
 
     def to_json(self) -> dict[str, Any]:
@@ -65,7 +67,7 @@ class SnapshotDiff:
 
 
 def diff_lists(first: Sequence[H], second: Sequence[H]) -> ListDiff[H]:
-    """The items that two lists do not share, in their original order."""
+    """Return the items that two lists do not share, in their original order."""
     before, after = set(first), set(second)
     return ListDiff(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
 

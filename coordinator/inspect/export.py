@@ -22,7 +22,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE, Run
 from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGES = "pages/"
-"""Streams of processes' memory, by pid."""
+"""The prefix of the streams that hold a process's memory; the pid follows."""
 
 
 class ExportExistsError(CwError):
@@ -58,7 +58,7 @@ class ExportTooLargeError(CwError):
 class NodeNotInSnapshotError(CwError):
     """The snapshot {snapshot} has no node {node}.
 
-    Fix: give one of these names.
+    Fix: give --node one of the names listed here.
     """
 
     code = "node-not-in-snapshot"
@@ -79,7 +79,7 @@ def export_snapshot(
     folder that exists is complete.
 
     :param folder: the destination; created if missing.
-    :param nodes: only these.
+    :param nodes: the nodes to export; empty for all.
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
     check_targets(commit)  # its script would restore it on the host
@@ -117,7 +117,7 @@ def export_snapshot(
 
 @contextmanager
 def _open_new_folder(path: Path) -> Iterator[Path]:
-    """A path to the folder that we have just made, which nobody can redirect."""
+    """Open the folder that we have just created, and yield a /proc path to it that nobody can redirect."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if os.fstat(fd).st_uid != os.geteuid() or os.listdir(fd):
@@ -158,7 +158,7 @@ def _export_tree(
 
 
 def _runs(extents: Extents, *, zero: bool) -> list[Run]:
-    """The data extents of a stream, or its zeros, as (address, bytes)."""
+    """Return the data extents of a stream, or its zeros, as (address, bytes)."""
     chosen = extents[(extents["chunk"] == ZERO) == zero]
     sizes = chosen["pages"].astype(np.int64) * PAGE_SIZE
     return list(zip(chosen["start"].tolist(), sizes.tolist(), strict=True))

@@ -1,4 +1,6 @@
-"""The facts of the status page, without secrets. Whatever can't be read is named, and hides nothing else."""
+"""Collects the data of the status page, without secrets. What can't be read is listed; the rest is still
+shown.
+"""
 
 from __future__ import annotations
 
@@ -36,16 +38,16 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class StatusOverview:
-    """All jobs at one moment."""
+    """The state of all jobs at one moment, for the status page."""
 
     host: str
     repository: str
     at: float
-    """Seconds since 1970."""
+    """When the overview was made, in seconds since 1970."""
     runner: bool
     """Whether a policy runner is active."""
     jobs: list[Risk]
-    """Most urgent first."""
+    """The risk of each job, most urgent first."""
     unread: list[str]
     """What could not be read, and why."""
     prune_failure: str = ""
@@ -71,7 +73,9 @@ class _OverviewReader:
         self._on_nodes: list[ClusterJob] = []
         self._owners: dict[str, str] = {}
         self._begun: dict[str, float] = {}
-        """When the take of each snapshot began. Its commit is dated after the upload."""
+        """When the take of each snapshot began. The commit's own time is later: it is written after the
+        upload.
+        """
         self._unread: list[str] = []
         self._redactor = Redactor()
 
@@ -103,14 +107,16 @@ class _OverviewReader:
 
     @contextmanager
     def _noting_errors(self, what: str) -> Iterator[None]:
-        """Note a failure and continue after the block. A damaged record may have any shape."""
+        """Record any exception of the block as an unreadable item, and continue. A damaged record can raise
+        anything.
+        """
         try:
             yield
         except Exception as error:
             self._unread.append(f"{what}: {remote_status.describe_error(error)}")
 
     def _names(self) -> set[str]:
-        """The jobs that run, ended last, or have a kept operation."""
+        """Return the ids of the jobs that run, have ended recently, or still have an operation record."""
         here, on_nodes = self._store, self._store.cluster
         names = {*here.index.jobs(), *(job.id for job in on_nodes.active()), *filter(None, self._jobs)}
         return names | here.index.recent() | on_nodes.index.recent()
@@ -142,7 +148,9 @@ class _OverviewReader:
             elif any(op.runs and op.id == move.operation for op in job.operations):
                 job.state = "moving"
             else:
-                self._unread.append(f"job {job.id}: a move is open; `cw-snapshot migrate {job.id} --settle`")
+                self._unread.append(
+                    f"job {job.id}: a migration is unfinished; `cw-snapshot migrate {job.id} --settle`"
+                )
         else:
             view = self._store.find(job.id)
             record, failed = view.record, view.exit_code and not view.signal

@@ -23,7 +23,7 @@ from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 RECENT = 20
-"""How many snapshots of each job to read: each costs a request."""
+"""How many snapshots of each job to read. Each costs one request to the store."""
 _REQUESTS, _FEWEST = 4000, 3
 """With many jobs, read fewer of each to stay near this many requests."""
 _JOBS_AT_ONCE = 16
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
-    """The items that come in time, and why the rest did not (empty if all did).
+    """Collect items until the time limit. Return them, and why the rest did not arrive ("" if all did).
 
     Forks, because a thread that hangs on a store or a mount can't be ended. The caller must have no threads.
     """
@@ -69,17 +69,17 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
 
 
 def describe_error(error: Exception) -> str:
-    """An error as text; ours include their fix."""
+    """Format an error for the status page. A `CwError` includes its fix."""
     return str(error) if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
 
 
 def recent_snapshots(
     settings: Settings, running: Mapping[str, str], owners: Mapping[str, str]
 ) -> Iterator[tuple[str, list[TimelineEvent], list[str]]]:
-    """Each job's id, its recent snapshots in order, and what is wrong with unreadable ones.
+    """Yield each job's id, its recent snapshots in order, and the errors of those that can't be read.
 
     :param running: the jobs to read first, each with the snapshot it was restored from.
-    :param owners: of the jobs that have a record here. Other owners' snapshots don't protect them.
+    :param owners: the owner of each job that has a record here. Other owners' snapshots are left out.
     """
     repository = open_repository(settings)
     refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
@@ -127,7 +127,9 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
 
 
 def job_states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
-    """Each job's id, its state, and the errors of its nodes. Unlike `ps`, this settles no move."""
+    """Yield each job's id, its state, and the errors of its nodes. Unlike `ps`, this finishes no
+    migration.
+    """
     from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
     from cw_snapshot.coordinator.cluster.jobs import tree_states
     from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts

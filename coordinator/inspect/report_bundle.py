@@ -46,7 +46,7 @@ MAX_LOG_BYTES = 8 << 20
 
 
 class ReportExistsError(CwError):
-    """{path} exists.
+    """The file {path} already exists.
 
     Fix: --force replaces it, --output writes elsewhere.
     """
@@ -57,7 +57,7 @@ class ReportExistsError(CwError):
 
 @dataclass(slots=True)
 class ReportBundle:
-    """A report's members, ready to be written."""
+    """The files of a bug report, ready to be archived."""
 
     operation: str
     kind: str
@@ -66,7 +66,7 @@ class ReportBundle:
     """The operation's outcome, `running` or `died`."""
     members: dict[str, str] = field(default_factory=dict)
     missing: dict[str, str] = field(default_factory=dict)
-    """What is not inside, and why."""
+    """The files that could not be collected, each with the reason."""
     redacted: dict[str, int] = field(default_factory=dict)
     """How many secrets of each kind were hidden."""
 
@@ -75,7 +75,7 @@ class ReportBundle:
         return f"cw-snapshot-report-{self.operation}"
 
     def archive(self) -> bytes:
-        """The members as a .tar.gz, below one folder of the report's name."""
+        """Return the files as a .tar.gz, in one folder that is named after the report."""
         out = io.BytesIO()
         with tarfile.open(fileobj=out, mode="w:gz") as tar:
             for name, text in self.members.items():
@@ -108,7 +108,7 @@ def make_report(folder: Path, settings: Settings, *, log_most: int = MAX_LOG_BYT
 
 
 class _ReportBuilder:
-    """A report under construction."""
+    """Collects and redacts the files of one bug report."""
 
     def __init__(self, folder: Path, settings: Settings, log_most: int) -> None:
         self._folder = folder
@@ -154,7 +154,9 @@ class _ReportBuilder:
         return bundle
 
     def _add(self, name: str, make: Callable[[], Any]) -> None:
-        """Add a member, or record why it is missing. The rest of the report is useful either way."""
+        """Add a file to the report, or record why it is missing. The rest of the report is useful
+        either way.
+        """
         try:
             value = make()
         except FileNotFoundError:
@@ -167,7 +169,7 @@ class _ReportBuilder:
                 self._members[name] = self._redactor.document(value)
 
     def _logs(self, folder: Path, below: str) -> None:
-        """Every file of a folder but the record."""
+        """Add the logs in a folder to the report, under the prefix `below`."""
         if folder.is_dir():
             for path in sorted(folder.iterdir()):
                 if path.name not in (RECORD, PROGRESS) and (below == "logs" or path.suffix == ".log"):
@@ -184,11 +186,11 @@ class _ReportBuilder:
         return to_json(JobStore(self._settings.state_dir).find(self._record["job"]))
 
     def _snapshot(self) -> str:
-        """Id of the snapshot that the operation made or restored; empty when there is none."""
+        """Return the id of the snapshot that the operation made or restored, or "" if there is none."""
         return str(self._record.get("result", {}).get("snapshot") or self._record.get("snapshot") or "")
 
     def _tree(self) -> Any:
-        """The tree from the snapshot, or else the live tree."""
+        """Describe the job's processes from the operation's snapshot, or else from the running job."""
         if self._snapshot() and self._settings.repository:
             repository = open_repository(self._settings)
             commit = repository.read_commit(repository.find(self._snapshot()))
@@ -202,7 +204,9 @@ class _ReportBuilder:
         return {"of": "the job as it is now", "processes": [_process(member) for member in members]}
 
     def _take(self) -> Any:
-        """The take's record: what the take stored may explain a failed or faulty restore."""
+        """For a restore, return the record of the take that made its snapshot, which may explain a
+        failure.
+        """
         if self._bundle.kind != "restore":
             return None
         return operation_of_snapshot(self._settings.state_dir, self._snapshot())
@@ -216,7 +220,7 @@ def _process(member: trees.TreeProcess) -> dict[str, Any]:
 
 
 def _variables() -> dict[str, str]:
-    """The variables that control cw-snapshot and criu."""
+    """Return the variables that control cw-snapshot and criu."""
     prefixes = ("CW_", "CRIU_", "PYTHON", "LD_", "LANG", "LC_")
     return {name: value for name, value in sorted(os.environ.items()) if name.startswith(prefixes)}
 
@@ -270,7 +274,7 @@ def readme(bundle: ReportBundle, record: dict[str, Any], members: dict[str, Any]
 
 
 def write_report(bundle: ReportBundle, target: Path, *, force: bool) -> int:
-    """Write the bundle so that only its owner can read it; returns its size in bytes.
+    """Write the bundle so that only its owner can read it, and return its size in bytes.
 
     :raises ReportExistsError: the file exists and `force` is not given.
     :raises UntrustedPathError: another user's link leads to its folder.
@@ -279,7 +283,7 @@ def write_report(bundle: ReportBundle, target: Path, *, force: bool) -> int:
 
 
 def write_private(data: bytes, target: Path, *, force: bool) -> int:
-    """As :func:`write_report`, for any content."""
+    """Write any data to a file that only its owner can read. Raises as :func:`write_report` does."""
     refuse_foreign_links(target.parent)
     path = target.with_name(f".{target.name}.{os.getpid()}.tmp") if force else target
     try:

@@ -15,11 +15,11 @@ from cw_snapshot.snapshot.findings import Finding, refusals
 _SLACK = 60.0
 """Seconds by which a take may be late, or a clock ahead."""
 _ATTENTION_SECONDS = 7 * 86400.0
-"""A dead job needs attention for this long after its last sign of life."""
+"""A dead job is flagged for this many seconds after its last sign of life."""
 
 
 class RiskLevel(IntEnum):
-    """Most urgent first."""
+    """How urgently a job needs attention; the most urgent level is first."""
 
     RISK = 0
     WATCH = 1
@@ -29,19 +29,19 @@ class RiskLevel(IntEnum):
 
 @dataclass(slots=True)
 class TimelineEvent:
-    """A snapshot or an operation."""
+    """A snapshot or an operation in a job's timeline on the status page."""
 
     id: str
     kind: str
     """`snapshot`, or the kind of the operation."""
     at: float
     outcome: str = "ok"
-    """As in `status`; for a snapshot `ok`, `marked bad` or `damaged`."""
+    """For an operation, its state as `status` shows it. For a snapshot: `ok`, `marked bad` or `damaged`."""
     pause: float | None = None
-    """Seconds."""
+    """How long the job was paused, in seconds."""
     seen: int | None = None
     stored: int | None = None
-    """Bytes stored, or sent by a move."""
+    """The bytes that a take stored or a migration sent."""
     text: str = ""
     incarnation: int = 0
     done: int = 0
@@ -62,7 +62,7 @@ class JobOverview:
 
     id: str
     state: str = "not started here"
-    """Or `running`, `moving`, `unknown`, `partial`, `lost`, `failed`, `ended`."""
+    """`running`, `moving`, `unknown`, `partial`, `lost`, `failed`, `ended` or `not started here`."""
     started: float | None = None
     incarnation: int = 0
     restored_from: str = ""
@@ -70,13 +70,13 @@ class JobOverview:
     command: str = ""
     labels: str = ""
     findings: list[Finding] = field(default_factory=list)
-    """Of its start."""
+    """The preflight findings from the job's start."""
     last_seen: float = 0.0
     story: JobStats = field(default_factory=JobStats)
     snapshots: list[TimelineEvent] | None = None
-    """In the order of their takes; None if the repository could not be read."""
+    """The job's snapshots in the order of their takes; None if the repository could not be read."""
     operations: list[TimelineEvent] = field(default_factory=list)
-    """Oldest first."""
+    """The job's operations, oldest first."""
 
     @property
     def may_run(self) -> bool:
@@ -84,13 +84,13 @@ class JobOverview:
 
     @property
     def newest(self) -> TimelineEvent | None:
-        """The newest good snapshot."""
+        """Return the newest good snapshot."""
         return next((s for s in reversed(self.snapshots or []) if not s.failed), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """How a job stands."""
+    """A job's risk level, the reasons for it, and how much work a failure would cost."""
 
     job: JobOverview
     level: RiskLevel
@@ -104,7 +104,7 @@ class Risk:
 
 
 def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
-    """Rate a job. Nothing unknown counts as safe.
+    """Assess how well a job is protected. Whatever is unknown counts as a risk.
 
     :param runner: whether a policy runner is active.
     """
@@ -150,7 +150,9 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
 
 
 def _saved_at(job: JobOverview) -> float | None:
-    """Up to when the present run is saved. Snapshots of an earlier run under the same id don't count."""
+    """Return the time up to which the current incarnation's work is saved. Earlier runs of the id don't
+    count.
+    """
     good = [s for s in job.snapshots or [] if not s.failed]
     own = [s for s in good if s.incarnation == job.incarnation and s.at >= (job.started or 0)]
     if own:
@@ -159,7 +161,7 @@ def _saved_at(job: JobOverview) -> float | None:
 
 
 def _next_snapshot_deadline(story: JobStats, started: float, saved: float | None) -> float | None:
-    """When the next scheduled snapshot should be durable at the latest."""
+    """Return the time by which the next scheduled snapshot should be durable, or None without a schedule."""
     schedule = story.schedule
     if not schedule:
         return None
@@ -189,5 +191,5 @@ def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
 
 
 def by_urgency(verdict: Risk) -> tuple[RiskLevel, bool, float, str]:
-    """Sort key: within a level, dead jobs and unknown losses come first, then the largest losses."""
+    """Return the sort key of a job: by level, then dead jobs and unknown losses, then the largest losses."""
     return verdict.level, verdict.loss is not None, -verdict.node_seconds, verdict.job.id

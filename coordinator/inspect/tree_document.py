@@ -1,4 +1,4 @@
-"""A snapshot's tree as `show --json` and bug reports describe it."""
+"""The JSON description of a snapshot's trees, for `show --json` and bug reports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ _PAGE = 4096
 
 
 def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | None) -> dict[str, Any]:
-    """Every tree of a snapshot, by node name, plus the tree's number if a node had several."""
+    """Describe every tree of a snapshot. The key is the node's name, plus the tree's number if a node had
+    several.
+    """
     names = participant_names([node.node for node in commit.nodes])
     return {
         name: tree_document(open_tree(repository, ManifestRef(node.digest, node.size, None)), redactor)
@@ -27,7 +29,7 @@ def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | 
 
 
 def memory_of(stream: ManifestStream | None) -> dict[str, int]:
-    """Bytes of data and of zero pages in a process's stream."""
+    """Return the bytes of data pages and of zero pages in a process's memory stream."""
     if stream is None:
         return {"data_bytes": 0, "zero_bytes": 0}
     pages = stream.extents["pages"].astype(np.int64)
@@ -36,7 +38,7 @@ def memory_of(stream: ManifestStream | None) -> dict[str, int]:
 
 
 def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, Any]:
-    """One node's tree.
+    """Describe one tree: its platform, processes, files and sockets.
 
     :param redactor: hides what looks secret in environments and command lines; None shows all.
     """

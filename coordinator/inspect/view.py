@@ -28,7 +28,9 @@ class ProcessView:
     environment: tuple[str, ...]
     mappings: tuple[DumpedMapping, ...]
     pages: PageSpans
-    """All its private memory, including pages shared with its family."""
+    """All private memory of the process, including pages that it shares copy-on-write with related
+    processes.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +43,7 @@ class FileView:
 
 @dataclass(frozen=True, slots=True)
 class TreeView:
-    """The tree of one node."""
+    """One tree of a snapshot, prepared for comparison."""
 
     node: str
     processes: tuple[ProcessView, ...]
@@ -53,7 +55,9 @@ class TreeView:
 def load_views(
     repository: Repository, first: Commit, second: Commit, *, threads: int
 ) -> tuple[list[TreeView], list[TreeView]]:
-    """Both snapshots, with chunks that can be compared. Only small images are read."""
+    """Load two snapshots with a common numbering of their chunks, for comparison. Only small images
+    are read.
+    """
     index = repository.load_index()
     commits = (first, second)
     readers = [[open_tree(repository, node.ref, index=index) for node in commit.nodes] for commit in commits]

@@ -1,1 +1,4 @@
-"""What agents and policy runners learn from the Kubernetes API server. They only read."""
+"""Read-only access to the Kubernetes API server, for agents and policy runners.
+
+`api` is the client. `peers` and `certificates` set up an agent's pod, and `pods` parses what policies need.
+"""

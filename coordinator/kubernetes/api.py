@@ -27,7 +27,7 @@ T = TypeVar("T")
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _CALL = timedelta(seconds=10)
 _LARGEST = 64 << 20
-"""Bytes of an answer."""
+"""The size limit of a response, in bytes."""
 
 
 class NotInPodError(CwError):
@@ -52,18 +52,23 @@ class KubernetesApiError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class KubernetesApi:
-    """One API server. It is never reached through a proxy, and redirects are not followed."""
+    """A client for one API server. It never uses a proxy and does not follow redirects."""
 
     host: str
     port: int
     account: Path = ACCOUNT
-    """Holds `ca.crt` and `token`. The kubelet rotates the token, so each call reads it."""
+    """The service account's folder, with `ca.crt` and `token`. The kubelet rotates the token, so each call
+    reads it.
+    """
     limit: timedelta = _CALL
-    """For connecting, and again for the whole answer."""
+    """The timeout for connecting, and again for the whole response."""
 
     @classmethod
     def in_cluster(cls) -> KubernetesApi:
-        """:raises NotInPodError: we run outside Kubernetes."""
+        """Return the client for the cluster that this pod runs in.
+
+        :raises NotInPodError: we run outside Kubernetes.
+        """
         try:
             return cls(os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"]))
         except (KeyError, ValueError) as error:
@@ -110,7 +115,7 @@ class KubernetesApi:
 
 @contextmanager
 def _deadline(connection: socket.socket, limit: timedelta) -> Iterator[None]:
-    """Cut a connection after `limit`. A socket's own timeout starts anew with every byte."""
+    """Shut a connection down after `limit`. A socket's own timeout would restart with every byte."""
     late = threading.Event()
 
     def cut() -> None:

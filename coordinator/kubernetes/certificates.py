@@ -1,7 +1,7 @@
 """An agent's pod issues its own certificates, from an authority that all these pods share.
 
-Any agent may lead a job of several pods, and so holds a coordinator's key, which is root on every node. The
-authority's key grants no more.
+Any agent may coordinate a job of several pods, so each holds a coordinator's key, which grants root on every
+node. The authority's key grants no more than that.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A cluster file that follows the agents' pods, by the EndpointSlices of their Service."""
+"""Keeps the cluster file in step with the agents' pods, by watching the EndpointSlices of their Service."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiE
 
 _WATCH = timedelta(minutes=1)
 _REST = timedelta(seconds=2)
-"""Between two listings: in a rollout, every agent sees every change."""
+"""The pause between two listings. It limits the load of a rollout, in which every agent sees every change."""
 _LINGER = timedelta(minutes=5)
 """How long a node stays listed without an agent's pod. Its jobs run on while that pod is replaced."""
 
 
 def addresses_of(slices: Any) -> dict[str, str]:
-    """HOST:PORT by node, from a discovery.k8s.io/v1 EndpointSliceList.
+    """Return each node's agent address as HOST:PORT, from a discovery.k8s.io/v1 EndpointSliceList.
 
     Agents that are not ready count, since their nodes may run jobs. A new pod wins over a terminating one.
     """
@@ -36,7 +36,7 @@ def addresses_of(slices: Any) -> dict[str, str]:
 
 
 class ClusterFileWriter:
-    """Keeps `cluster.json` in a folder that has the files of :mod:`certificates`."""
+    """Maintains `cluster.json` in the folder that holds the files from :mod:`certificates`."""
 
     def __init__(self, api: KubernetesApi, namespace: str, service: str, folder: Path) -> None:
         self._api = api
@@ -47,10 +47,10 @@ class ClusterFileWriter:
         self._nodes: dict[str, str] = {}
 
     def refresh(self, now: float) -> str:
-        """Write the file; returns the list's resource version.
+        """List the agents and write the cluster file. Return the list's resource version.
 
         :param now: monotonic seconds.
-        :raises KubernetesApiError: the file stays as it was.
+        :raises KubernetesApiError: the listing failed; the file is unchanged.
         """
         listed = self._api.get(
             self._path,
@@ -74,7 +74,9 @@ class ClusterFileWriter:
         return version
 
     def follow(self, tell: Callable[[str], None]) -> NoReturn:
-        """Refresh the file at every change, and outlast the API server's failures."""
+        """Rewrite the cluster file whenever the agents change, for ever. API server errors are logged and
+        retried.
+        """
         told = ""
         while True:
             try:

@@ -13,7 +13,7 @@ _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeD
 
 
 def drain_taints(node: Any) -> frozenset[str]:
-    """The taints of a core/v1 Node that say that an autoscaler is emptying it."""
+    """Return the taints of a core/v1 Node that say that an autoscaler is emptying it."""
     return _DRAINS.intersection(taint["key"] for taint in node.get("spec", {}).get("taints") or [])
 
 
@@ -24,15 +24,15 @@ class PodInfo:
     node: str
     labels: Mapping[str, str] = field(default_factory=dict)
     owners: tuple[str, ...] = ()
-    """KIND/NAME of the objects that own it, and of its JobSet."""
+    """KIND/NAME of each object that owns the pod, and of its JobSet."""
     deleted: bool = False
-    """It was evicted, preempted or deleted, and is in its grace period."""
+    """Whether the pod was evicted, preempted or deleted, and is in its grace period."""
     tolerated: frozenset[str] = frozenset()
-    """Of a cordon's taint and those that :func:`drain_taints` knows."""
+    """Which of the cordon taint and the autoscalers' drain taints the pod tolerates."""
 
     @classmethod
     def from_json(cls, pod: Any) -> PodInfo:
-        """:param pod: a core/v1 Pod."""
+        """Parse a core/v1 Pod."""
         metadata, spec = pod["metadata"], pod["spec"]
         labels = {key: str(value) for key, value in metadata.get("labels", {}).items()}
         owners = [f"{owner['kind']}/{owner['name']}" for owner in metadata.get("ownerReferences", [])]

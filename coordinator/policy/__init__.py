@@ -1,1 +1,6 @@
-"""Automatic snapshots: the policy file, the schedule of each job, and the runner."""
+"""Policies: automatic takes, retention, verification and drills, and automatic recovery and migration.
+
+Start with `runner`, the main loop. `config` reads the policy file, `schedule` computes when a job is due,
+`jobs` finds the running jobs, `tasks` runs the commands, and `healing` decides to recover or migrate a job.
+See docs/internals/policy.md.
+"""

@@ -16,7 +16,7 @@ _HEALING_HELP = {
     "recovery_outage_seconds": "From the death to the first step, in the last recovery.",
     "recovery_redone_seconds": "Work that the last recovery rolled back.",
     "moves_total": "Attempts to leave sick nodes.",
-    "moves_left": "What remains of the hour's budget.",
+    "moves_left": "Migration attempts that remain in this hour.",
     "sick_node": "1 for each sign that a node of the job shows.",
     "straggler": "1, with the rank, node or link that all others wait for; or kind none or unknown.",
 }

@@ -31,10 +31,11 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 
 def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[RetentionCandidate]:
-    """The snapshots of a job as retention sees them. Leaves out any with a damaged commit: its time is
-    unknown, and someone should inspect it.
+    """Return the snapshots of a job as candidates for retention.
 
-    :param owner: empty for all who have used the id.
+    One with a damaged commit is left out: its time is unknown, and someone should inspect it.
+
+    :param owner: only this owner's snapshots; empty for those of all who have used the id.
     :raises UnsupportedFormatError: a newer version has made one, which may be the newest.
     """
 
@@ -49,14 +50,14 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
 def retention_decisions(
     repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
 ) -> list[RetentionDecision]:
-    """The verdict on each snapshot of a job, oldest first. Deletes nothing."""
+    """Decide for each snapshot of a job whether retention keeps it, oldest first. Deletes nothing."""
     return judge(snapshots_of(repository, job, owner), policy, datetime.now(UTC))
 
 
 def apply_retention(
     repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
 ) -> list[SnapshotRef]:
-    """Delete the snapshots of a job that no rule keeps; returns them."""
+    """Delete the snapshots of a job that no rule keeps, and return them."""
     gone = [
         verdict.ref for verdict in retention_decisions(repository, job, policy, owner) if not verdict.stays
     ]
@@ -67,7 +68,7 @@ def apply_retention(
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The entry point."""
+    """Apply retention to the job named in `arguments`, and print the result as JSON."""
     try:
         settings = load_settings(os.environ, {})
         given: dict[str, Any] = json.load(sys.stdin)

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
 
 _JOB = ("job_id", "policy")
-"""Labels. Not `job`: that is Prometheus's own."""
+"""The labels that identify a job. `job` is not used, because Prometheus sets that label itself."""
 
 _GAUGES = {
     "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
@@ -33,7 +33,9 @@ _GAUGES = {
 
 
 _PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
-"""Exported before they occur: Prometheus sees no increase in a counter that starts at 1."""
+"""Failure codes that are exported as 0 from the start: Prometheus sees no increase in a counter that starts
+at 1.
+"""
 
 
 class PolicyMetrics:
@@ -55,10 +57,10 @@ class PolicyMetrics:
         self._families: list[Metric] = []
         self._registry.register(self)
         self.publish: Callable[[list[Metric]], None] = lambda _: None
-        """Gets the metrics after each update."""
+        """A callback that receives the metrics after each update."""
 
     def update(self, memories: dict[str, PolicyJobState], watched: set[str]) -> None:
-        """Update the results of each watched job."""
+        """Recompute the metrics of the watched jobs, and publish them."""
         families = [*_families({job: memories[job] for job in sorted(watched)}, self._recoverable())]
         families += healing_metrics.healing_families(self._cases)
         self._families = families
@@ -67,7 +69,7 @@ class PolicyMetrics:
             write_to_textfile(str(self._textfile), self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        """Called by the registry."""
+        """Yield the current metrics. The Prometheus registry calls this."""
         yield from self._families
 
 

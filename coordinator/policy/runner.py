@@ -41,10 +41,11 @@ from cw_snapshot.errors import CwError, ExitCode
 POLL_INTERVAL = timedelta(seconds=5)
 """The polling interval for the jobs and the policy file."""
 PRUNE_INTERVAL = timedelta(hours=25)
-"""The interval between prunes. Each reads what all snapshots need and frees what the previous one
-condemned, which gives a grace period of a day."""
+"""The interval between prunes. Each frees what the previous one marked for deletion, which gives a grace
+period of a day.
+"""
 _POLL_CPU_DIVISOR = 100
-"""Polling uses at most 1/N of a core, however many jobs there are."""
+"""Polling uses at most one part in this many of a core, however many jobs there are."""
 _LAST_TAKE = "last take"
 """Name of tasks that take a job before its node is preempted."""
 _LATE = 60.0
@@ -66,9 +67,9 @@ class PolicyRunsError(CwError):
 
 @contextmanager
 def runner_lock(state_dir: Path) -> Iterator[None]:
-    """Be the only runner of a state directory.
+    """Hold the lock that allows only one policy runner for each state directory.
 
-    :raises PolicyRunsError: there is another.
+    :raises PolicyRunsError: another runner holds it.
     """
     path = make_private_dir(state_dir / "policy") / "lock"
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -83,7 +84,7 @@ def runner_lock(state_dir: Path) -> Iterator[None]:
 
 
 def runner_is_active(state_dir: Path) -> bool:
-    """Whether a runner is active."""
+    """Return whether a runner is active."""
     try:
         with runner_lock(state_dir):
             return False
@@ -96,12 +97,12 @@ class RunnerDeps:
     """The runner's dependencies; tests and benchmarks replace them."""
 
     find_jobs: Callable[[Instant, Callable[[str], None]], list[RunningJob]]
-    """Takes a callback to which it reports problems with individual jobs."""
+    """Lists the running jobs. It reports the problems of single jobs to its callback."""
     work: Callable[[PolicyDocument], TaskExecutor]
     memory: StateStore
     tell: Callable[[str], None]
     metrics: Callable[[dict[str, PolicyJobState], set[str]], None] = lambda *_: None
-    """Receives each job's results, and which jobs are watched."""
+    """Receives the state of each job and the set of watched jobs after each poll."""
     now: Callable[[], Instant] = Instant.now
     look: timedelta = POLL_INTERVAL
     healer: Healer | None = None
@@ -121,25 +122,25 @@ class PolicyRunner:
     _stamp: tuple[int, int, int] | None = field(init=False)
     _tables: dict[PolicyTask, Timetable] = field(init=False)
     _memories: dict[str, PolicyJobState] = field(default_factory=dict)
-    """For jobs that are watched or have a run in progress."""
+    """The state of each job that is watched or has a run in progress."""
     _rules: dict[str, JobRules] = field(default_factory=dict)
     _work: TaskExecutor = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
     _looking: bool = False
     _next_look: float = 0.0
-    """On the monotonic clock."""
+    """When the next poll is due, by `time.monotonic`."""
     _reload: bool = False
     _outdated: bool = False
     _ending: bool = False
     _begun: float = field(init=False)
-    """Ticks."""
+    """When the runner started, on the monotonic clock."""
     _noticed: bool = False
-    """A notice came before the first poll."""
+    """Whether a preemption notice arrived before the first poll had found the jobs."""
     _pod_notices: set[tuple[str, int, str]] = field(default_factory=set)
-    """Job, incarnation and trigger of those that held at the last poll."""
+    """The job, incarnation and trigger of each pod trigger that was active at the last poll."""
     _crowded: bool = False
-    """Takes are queueing."""
+    """Whether takes are starting late because too many are due at once."""
     _wrong: list[str] = field(default_factory=list)
     """The problems that the last poll reported."""
 
@@ -389,7 +390,7 @@ class PolicyRunner:
 
 
 def _file_stamp(path: Path) -> tuple[int, int, int] | None:
-    """A value that changes whenever the file does."""
+    """Return a value that changes whenever the file does."""
     try:
         found = path.stat()
     except OSError:

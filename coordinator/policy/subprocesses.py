@@ -1,4 +1,6 @@
-"""Commands run as subprocesses, so that one's failure affects neither the runner nor the others."""
+"""Runs a policy's commands as subprocesses, so that a failure of one affects neither the runner nor the
+others.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,9 @@ from cw_snapshot.errors import ExitCode
 CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
 """The argv prefix of our own commands."""
 _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
-"""Our container image has no nice(1)."""
+"""A Python program that runs its arguments at nice 19. Our container image has no nice(1)."""
 LOW_PRIORITY_CLI_ARGV = (sys.executable, "-I", "-S", "-c", _NICE, *CLI_ARGV)
-"""The same for an I/O- and CPU-heavy command, which may yield to this node's jobs."""
+"""The argv prefix of our I/O- and CPU-heavy commands, which yield the CPU to this node's jobs."""
 _KILL_DELAY = 2 * deadlines.GIVE_UP
 """After SIGTERM a take resumes its job, which may take criu a long time. Only after this delay is the take
 killed; its guard does the rest."""
@@ -39,15 +41,15 @@ class CommandResult:
 
     code: int
     document: Mapping[str, Any]
-    """Its --json output; empty if that was not a document."""
+    """The command's --json output; empty if that was not a JSON object."""
     complaint: str = ""
-    """The tail of its stderr, or of its stdout if stderr is empty."""
+    """The tail of the command's stderr, or of its stdout if stderr is empty."""
     timed_out: bool = False
     printed: str = ""
 
     @property
     def error(self) -> str:
-        """Its error code, as `--json` reports it."""
+        """Return the command's error code, as `--json` reports it."""
         if self.timed_out:
             return "timeout"
         return str(self.document.get("code") or f"exit-{self.code}")
@@ -62,7 +64,7 @@ class CommandResult:
 
     @property
     def message_with_fix(self) -> str:
-        """The message with its fix."""
+        """Return the error message followed by its fix."""
         return f"{self.message} Fix: {fix}" if (fix := self.document.get("fix")) else self.message
 
 
@@ -73,7 +75,7 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self._said = {1: bytearray(), 2: bytearray()}
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
-        """The command has exited and its pipes are closed."""
+        """Set once the command has exited and its pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         said, most = self._said[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR

@@ -1,7 +1,7 @@
 """What a policy does with a job: hooks, the take, retention, verification, drills, notices.
 
 Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
-in the job's story and returned as an outcome.
+in the job's statistics and returned as an outcome.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _RETENTION_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.keeping")
 _WEBHOOK_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
 _SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
-"""Results of a verification or drill that reflect on the snapshot. An unreachable store does not."""
+"""The exit codes of a verification or drill that put the snapshot at fault. An unreachable store does not."""
 _MACHINE_FAULTS = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
 _RETENTION_TIMEOUT = timedelta(minutes=30)
 """The time limit for retention: one listing, plus one deletion per expired snapshot."""
@@ -43,7 +43,9 @@ _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
 _WEBHOOK_TIMEOUT = timedelta(seconds=10)
 _HOOK_KILL_DELAY = timedelta(seconds=3)
-"""How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to go."""
+"""How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to be
+preempted.
+"""
 _JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
 
 Log = Callable[[str], None]
@@ -54,33 +56,33 @@ class _TaskRun:
     """One task for one job."""
 
     task: str
-    """A value of :class:`PolicyTask`, or retention."""
+    """A value of :class:`PolicyTask`, or "retention"."""
     job: str
     rules: JobRules
     why: str
     story: JobStats
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
-        """The event sent to hooks and webhooks."""
+        """Return the event sent to hooks and webhooks."""
         known = {"job": self.job, "policy": self.rules.policy, "why": self.why}
         return {"schema": SCHEMA, "event": event, **known, **more}
 
 
 class TaskExecutor(ABC):
-    """How the runner performs due tasks."""
+    """The interface through which the runner executes due tasks."""
 
     @abstractmethod
     async def execute(
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
     ) -> RunOutcome:
-        """Perform a task for a job, record the result in its story, and log it.
+        """Execute a task for a job, record the result in the job's statistics, and log it.
 
         Raises only CancelledError, after cleanly aborting everything it started.
         """
 
 
 class CommandTaskExecutor(TaskExecutor):
-    """Takes, verifies and restores with our own commands.
+    """Executes tasks by running cw-snapshot's own commands as subprocesses.
 
     :param settings: what the commands get, with the store of the policy file.
     :param config: the configuration file that was named instead of the usual one.
@@ -263,7 +265,7 @@ class CommandTaskExecutor(TaskExecutor):
             self._tell(f"{run.job}: {failed}")
 
     async def _report_success(self, run: _TaskRun, **more: Any) -> None:
-        """Report recovery if the task was failing.
+        """Clear a task's failure, and tell the webhook that it works again if it was told of the failure.
 
         :param more: extra fields for a take's event.
         """
@@ -275,7 +277,7 @@ class CommandTaskExecutor(TaskExecutor):
             await self._notify(run, run.event("after", **more))
 
     async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:
-        """Run hooks in order; returns the error of the first that fails."""
+        """Run hooks in order, and return the error of the first that fails."""
         deadline = run.rules.hooks.deadline
         for hook in hooks:
             ended = await self.run_hook(hook, run.rules, event)
@@ -285,7 +287,7 @@ class CommandTaskExecutor(TaskExecutor):
         return ""
 
     async def _notify(self, run: _TaskRun, event: Mapping[str, Any]) -> bool:
-        """Notify the webhook; returns whether that worked."""
+        """Notify the webhook, and return whether that worked."""
         if run.rules.notify is None:
             return False
         given = {"url": run.rules.notify.webhook, "event": event}

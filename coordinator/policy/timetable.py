@@ -1,11 +1,11 @@
 """Decides which jobs to take now. Uses no clock, process or file: the caller supplies all input.
 
-    watch         set the running jobs and their schedules
+    set_jobs      set the running jobs and their schedules
     start_due     return the jobs to take now
-    ended         a run has ended
+    finish_run    a run has ended
     notice        this node will be preempted
 
-Invariant: a job is in `running` from when `start_due` returns it until `ended`, and `start_due` does not
+Invariant: a job is in `running` from when `start_due` returns it until `finish_run`, and `start_due` does not
 return it again meanwhile. So a job never has two runs at once.
 """
 
@@ -30,11 +30,11 @@ class StartedRun(NamedTuple):
     job: str
     why: RunReason
     late: float
-    """Seconds since it was due."""
+    """How many seconds ago the run was due."""
 
 
 class Timetable:
-    """When each of many jobs is taken.
+    """The queue of one task's runs for all jobs, ordered by when they are due.
 
     :param parallel: the maximum number of concurrent runs; preemption runs never wait.
     """
@@ -43,17 +43,19 @@ class Timetable:
         self.parallel = parallel
         self.jobs: dict[str, ScheduledJob] = {}
         self.pasts: dict[str, LastRun] = {}
-        """For watched jobs and runs in progress."""
+        """The last run of each job that is watched or has a run in progress."""
         self.running: dict[str, StartedRun] = {}
         self._heap: list[tuple[float, int, str, RunReason]] = []
-        """Ticks, number, job. Stale entries stay until they reach the top."""
+        """The planned runs: monotonic due time, sequence number, job and reason. Stale ones stay until they
+        reach the top.
+        """
         self._count = 0
         self._true: dict[str, int] = {}
-        """The number of each job's current entry."""
+        """The sequence number of each job's current heap entry."""
         self._urgent: dict[str, DueRun] = {}
-        """Runs before a node is preempted."""
+        """The runs that are due before a preemption or time limit. They ignore the concurrency limit."""
         self._first_try: dict[str, float] = {}
-        """Ticks at which each job's last run began, not counting its retries after a notice."""
+        """When each job's last run began, on the monotonic clock, not counting its retries after a notice."""
         self._offset: float | None = None
 
     def set_jobs(
@@ -92,7 +94,7 @@ class Timetable:
                 self.pasts.pop(job, None)
 
     def start_due(self, now: Instant) -> list[StartedRun]:
-        """The runs to start now, most overdue first."""
+        """Mark the runs that are due as running and return them, most overdue first."""
         self._detect_clock_change(now)
         started = []
         for job, found in [*self._urgent.items()]:
@@ -115,7 +117,7 @@ class Timetable:
         return self.running[job]
 
     def finish_run(self, job: str, outcome: RunOutcome, now: Instant) -> None:
-        """The run of a job has ended."""
+        """Record that a job's run has ended, and schedule its next."""
         self._detect_clock_change(now)
         start = self.running.pop(job)
         if job not in self.jobs:
@@ -128,7 +130,9 @@ class Timetable:
         self._schedule(job, now)
 
     def notice(self, now: Instant) -> list[str]:
-        """This node will be preempted: every job whose policy says so is taken at once."""
+        """Handle a preemption notice: make every job with the trigger `on_signal` due now, and return these
+        jobs.
+        """
         told = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
         for job in told:
             self.take_now(job, now)
@@ -140,14 +144,16 @@ class Timetable:
         self._schedule(job, now)
 
     def next_wakeup(self) -> float | None:
-        """Ticks at which :meth:`start_due` has an answer; None: not before something else happens."""
+        """Return the monotonic time at which :meth:`start_due` next has a run, or None if none is planned or
+        can start.
+        """
         times = [found.ticks for found in self._urgent.values()]
         if len(self.running) < self.parallel and (ticks := self._next()) is not None:
             times.append(ticks)
         return min(times, default=None)
 
     def _next(self) -> float | None:
-        """Ticks of the first entry of the heap that is still current."""
+        """Drop stale entries from the top of the heap, and return the due time of the first current one."""
         while self._heap:
             ticks, number, job, _ = self._heap[0]
             if self._true.get(job) == number:

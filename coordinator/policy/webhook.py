@@ -11,7 +11,7 @@ import urllib.request
 
 
 def main() -> None:
-    """The entry point. Reports errors on stderr."""
+    """Post the event from stdin to its URL. Errors go to stderr."""
     given = json.load(sys.stdin)  # not in argv: a URL may hold a secret
     request = urllib.request.Request(  # noqa: S310  # the policy file allows no other addresses
         given["url"], json.dumps(given["event"]).encode(), {"Content-Type": "application/json"}

@@ -1,4 +1,6 @@
-"""The state directory's records of jobs and operations.
+"""The records of jobs and operations in the state directory. Nothing here takes, restores or asks another
+node.
 
-Never takes or restores, and talks to no other node.
+`jobs` has the job records, `operations` records takes, restores and migrations, `index` lists the jobs that
+may run, and `audit` writes the audit trail.
 """

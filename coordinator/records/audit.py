@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import SnapshotRef
 
 _AUTHPRIV_INFO = 10 << 3 | 6
-"""syslog(3). Ordinary users can't read this facility."""
+"""The syslog(3) priority authpriv.info. Ordinary users can't read this facility."""
 _SYSLOG_SECONDS = 0.2
 _LONGEST_TEXT = 256
 _LONGEST_LIST = 32
 _USERS = ("socket", "standby")
 _stuck: set[str] = set()
-"""Sockets that made us wait in vain. They get no more time until they take a line."""
+"""The syslog sockets whose last send failed. We don't wait for them again until they accept a line."""
 
 
 @contextmanager
@@ -59,7 +59,10 @@ def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any
 def on_repository(
     settings: Settings, name: str, repository: Repository, ref: SnapshotRef | None = None, **what: Any
 ) -> AbstractContextManager[dict[str, Any]]:
-    """:func:`action` for work on a repository, or on one of its snapshots."""
+    """Audit an action on a repository or one of its snapshots, as :func:`action` does.
+
+    :func:`action` for work on a repository, or on one of its snapshots.
+    """
     named = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
     return action(settings, name, **named, repository=repository.backend.location, **what)
 
@@ -76,13 +79,15 @@ def outcome_of(error: BaseException) -> dict[str, str]:
 
 
 def audit_deletions(settings: Settings, repository: Repository) -> Repository:
-    """Record each snapshot that is deleted through this object."""
+    """Make a repository object write audit lines for each snapshot that it deletes, and return it."""
     repository.deleting = lambda ref: on_repository(settings, "delete", repository, ref)
     return repository
 
 
 def _truncate(value: Any) -> Any:
-    """Callers choose some of the text, and syslog cuts long lines."""
+    """Truncate the strings and lists in a value. Callers choose some of the text, and syslog cuts
+    long lines.
+    """
     if isinstance(value, Mapping):
         return {key: _truncate(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
@@ -120,10 +125,10 @@ def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
 
 
 def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
-    """Opens the file for each line, so that it can be rotated, and in a way that `chattr +a` allows.
+    """Append a line to the audit file. It is opened for each line, which allows rotation and `chattr +a`.
 
-    Anybody can cause lines without end. So denials get the room of one owner's logs, and what users do leaves
-    half of the records' reserve.
+    Anybody can cause any number of lines. So denials may use only as much disk as one owner's logs, and lines
+    about users' actions leave half of the space that is reserved for records.
     """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with open_path(Path(path).parent, make=0o700) as folder:

@@ -16,24 +16,25 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import own_pid_namespace
 
 RUNNING_LOCK = "running"
-"""File beside a job's status, locked by its cw-init as long as that lives (criu_cow_c/init/init.c)."""
+"""The file beside a job's status file that its cw-init keeps locked while it lives."""
 
 
 def pid_namespace_of(pid: int) -> int:
-    """Inode of the pid namespace of a process; 0 when it has just exited."""
+    """Return the inode of a process's pid namespace, or 0 if the process has just exited."""
     with suppress(procfs.ProcessGoneError, PermissionError):
         return procfs.namespace(pid, "pid")
     return 0
 
 
 def is_our_pid_namespace(space: int) -> bool:
-    """Whether a pid of that namespace means the same process to us. 0: an old record, which does not say."""
+    """Return whether `space` is the inode of our pid namespace. Old records have 0, which counts as ours."""
     return space in (0, own_pid_namespace())
 
 
 def process_alive(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
-    """Whether a process runs, as far as we can see. A pid alone proves nothing: start time, boot id and pid
-    namespace tell whether it is still the same."""
+    """Return whether a process runs, as far as we can see. A pid alone proves nothing: start time, boot id
+    and pid namespace tell whether it is still the same.
+    """
     if boot != procfs.boot_id() or not is_our_pid_namespace(space):
         return False
     try:
@@ -44,13 +45,15 @@ def process_alive(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
 
 
 def init_holds_lock(status: Path) -> bool | None:
-    """Whether the cw-init that will write this status file is alive, in any namespace. None if it has no
-    lock, as in older versions."""
+    """Return whether the cw-init that will write this status file is alive, in any pid namespace.
+
+    Return None if there is no lock file, as in older versions.
+    """
     return lock_is_held(status.with_name(RUNNING_LOCK))
 
 
 def lock_is_held(lock: Path) -> bool | None:
-    """Whether somebody holds a file's exclusive flock(2); None if that can't be told."""
+    """Return whether somebody holds a file's exclusive flock(2); None if that can't be told."""
     try:
         fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -67,7 +70,7 @@ def lock_is_held(lock: Path) -> bool | None:
 
 
 def runs_elsewhere(status: Path, log: Path) -> bool:
-    """Whether a job is running although we can't see its cw-init, or not under the recorded identity.
+    """Return whether a job is running although we can't see its cw-init, or not under the recorded identity.
 
     :param log: its output log; the evidence for jobs started by versions without the lock.
     """
@@ -76,13 +79,17 @@ def runs_elsewhere(status: Path, log: Path) -> bool:
 
 
 def absence_is_certain(status: Path, boot: str, space: int) -> bool:
-    """Of a job that we find no trace of: whether we would have. One that a cw-standby started has no lock."""
+    """Return whether a job of which we find no process has certainly ended, because we would have seen it.
+
+    A job that a cw-standby started has no lock file.
+    """
     return boot != procfs.boot_id() or is_our_pid_namespace(space) or init_holds_lock(status) is False
 
 
 def _is_open_for_writing(path: Path) -> bool:
-    """Whether any process on this machine has the file open for writing, which prevents a read lease
-    (fcntl(2), F_SETLEASE)."""
+    """Return whether any process on this machine has the file open for writing, which prevents a read lease
+    (fcntl(2), F_SETLEASE).
+    """
     with suppress(OSError):
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:

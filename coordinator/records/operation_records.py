@@ -42,7 +42,7 @@ class OperationNotFoundError(CwError):
     code = "operation-not-found"
     exit_code = ExitCode.NOT_FOUND
     ambiguous = False
-    """Several operations match, rather than none."""
+    """Whether several operations match, rather than none."""
 
 
 class JobBeingRestoredError(CwError):
@@ -56,27 +56,27 @@ class JobBeingRestoredError(CwError):
 
 
 def operations_dir(state_dir: Path) -> Path:
-    """Where the records are, one folder each."""
+    """Return the folder that holds one sub-folder for each operation."""
     return state_dir / "operations"
 
 
 def host() -> str:
-    """The name of this machine, as stored in records."""
+    """Return the name of this machine, as stored in records."""
     return platform.node() or "unknown"
 
 
 def is_node_part(name: str) -> bool:
-    """Whether it is the record of one node's part of an operation: OP.TREE."""
+    """Return whether a record's name is that of one node's part of an operation: OP.TREE."""
     return "." in name
 
 
 def find_operation(state_dir: Path, wanted: str) -> Path:
-    """The folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB[@OWNER]`.
+    """Return the folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB[@OWNER]`.
 
     A node's part of an operation matches only if no whole operation does.
 
-    :raises OperationNotFoundError: none, or several.
-    :raises SeveralOwnersError: `latest:JOB` must name one.
+    :raises OperationNotFoundError: no operation matches, or several do.
+    :raises SeveralOwnersError: the id has had several owners, and `latest:JOB` names none.
     """
     kept = operations_by_age(state_dir)
     whole = [folder for folder in kept if not is_node_part(folder.name)]
@@ -100,7 +100,11 @@ def _matching(kept: list[Path], wanted: str) -> list[Path]:
 
 
 def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
-    """Without an owner, one that runs is meant: it holds the id's lock, and errors name it so."""
+    """Return a job's newest operation in a list of at most one.
+
+    If the id has had several owners and none is given, only a running operation is unambiguous: it holds the
+    id's lock, and error messages refer to it as `latest:JOB`.
+    """
     own = [
         (folder, record)
         for folder in kept
@@ -116,7 +120,7 @@ def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
 
 
 def operations_by_age(state_dir: Path) -> list[Path]:
-    """All records, oldest first; within one second, by modification time. A user sees only their own."""
+    """Return the folders of all operations, oldest first. An ordinary user gets only their own."""
     folder = operations_dir(state_dir)
     if not folder.is_dir():
         return []
@@ -133,22 +137,22 @@ def operations_by_age(state_dir: Path) -> list[Path]:
 
 
 def read_record(folder: Path) -> dict[str, Any]:
-    """The record of an operation, empty when it can't be read."""
+    """Return the record of an operation, empty when it can't be read."""
     return _read(folder / RECORD)
 
 
 def read_progress(folder: Path) -> dict[str, Any]:
-    """An operation's progress, now or when its command died; empty if unknown."""
+    """Return an operation's progress, now or when its command died. It is empty if unknown."""
     return _read(folder / PROGRESS)
 
 
 def read_recoverable(folder: Path) -> dict[str, Any]:
-    """If a take has become recoverable: its `snapshot`, `at` what time, after how many `seconds`."""
+    """Return the `snapshot`, time (`at`) and `seconds` of a take that has become recoverable, or else {}."""
     return _read(folder / RECOVERABLE)
 
 
 def last_recoverable(state_dir: Path, job: str) -> dict[str, Any]:
-    """The same for the job's newest take that has, whether it runs, has failed or has succeeded."""
+    """Return the same for the job's newest take that has, whether it runs, has failed or has succeeded."""
     found = (read_recoverable(folder) for folder, record in _takes(state_dir) if record["job"] == job)
     return next(filter(None, found), {})
 
@@ -162,14 +166,15 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | None:
-    """The record of the take that made a snapshot, if it was made here and is still kept."""
+    """Return the record of the take that made a snapshot, if it was made here and is still kept."""
     return next(
         (record for folder, record in _takes(state_dir) if snapshot_of(folder, record) == snapshot), None
     )
 
 
 def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
-    """The newest that was taken from here, durable or only recoverable. It may be gone by now.
+    """Return the job's newest snapshot that was taken from here, durable or only recoverable. It may be
+    deleted.
 
     :param since: the job's start time, in UTC and ISO 8601.
     """
@@ -180,21 +185,23 @@ def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
 
 
 def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
-    """The snapshot that a take has made, durable or only recoverable."""
+    """Return the snapshot that a take has made, durable or only recoverable."""
     return record.get("result", {}).get("snapshot") or read_recoverable(folder).get("snapshot") or None
 
 
 def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Folder and record of each take whose command ran here, newest first. A node's part of a take does
-    not know how the whole ended."""
+    """Yield the folder and record of each take whose command ran here, newest first.
+
+    A node's part of a take is left out, since it does not know how the whole take ended.
+    """
     for folder in reversed(operations_by_age(state_dir)):
         if not is_node_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
             yield folder, record
 
 
 def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
-    """The snapshot of the take that stopped a job (`take --stop`). Waits for a take that is about to record
-    this.
+    """Return the snapshot of the take that stopped a job (`take --stop`). Waits for a take that is about to
+    record this.
 
     :param since: the job's start time, in UTC and ISO 8601.
     """
@@ -210,7 +217,9 @@ def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
 
 
 def last_durable_seconds(state_dir: Path, job: str) -> float | None:
-    """Seconds that the last take of a job needed until its snapshot was durable; None: there is none."""
+    """Return how many seconds the job's last successful take needed to become durable, or None if it has
+    none.
+    """
     for _, record in _takes(state_dir):
         if (record["job"], record["outcome"]) == (job, "ok"):
             return float(record["result"]["durable_seconds"])
@@ -218,8 +227,9 @@ def last_durable_seconds(state_dir: Path, job: str) -> float | None:
 
 
 def status_of(record: Mapping[str, Any]) -> str:
-    """An operation's status: its outcome, `running`, `died` if its command exited without recording one,
-    or `elsewhere` if the command runs or ran on another machine or in another container."""
+    """Return an operation's status: its outcome, `running`, `died` if its command exited without recording
+    one, or `elsewhere` if the command runs or ran on another machine or in another container.
+    """
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
@@ -233,7 +243,7 @@ def status_of(record: Mapping[str, Any]) -> str:
 
 
 def running_restore(state_dir: Path, job: str) -> str | None:
-    """The operation that is restoring a job here now."""
+    """Return the id of the operation that is restoring a job here now, or None."""
     for folder in operations_by_age(state_dir):
         if "-restore-" in folder.name and not is_node_part(folder.name):
             record = read_record(folder)
@@ -243,7 +253,7 @@ def running_restore(state_dir: Path, job: str) -> str | None:
 
 
 def summary(folder: Path) -> dict[str, Any]:
-    """An operation as `status --json` reports it: the record without its result, plus its progress."""
+    """Return an operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
     stands = status_of(record)
     at = read_progress(folder)

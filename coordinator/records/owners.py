@@ -1,4 +1,4 @@
-"""Whose a job is. Owners and their snapshots: :mod:`cw_snapshot.storage.catalog.owners`."""
+"""The owner of a job, from its record. For the owners of snapshots see :mod:`cw_snapshot.storage.owners`."""
 
 from __future__ import annotations
 

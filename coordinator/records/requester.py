@@ -1,4 +1,4 @@
-"""Who asked for an operation."""
+"""Identifies who requested an operation, for its record and the audit trail."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records.operation_records import host
 
 VIA = "CW_SNAPSHOT_VIA"
-"""Names the service that started a command."""
+"""The environment variable that names the service which started a command."""
 
 
 def act_for(caller: Mapping[str, Any]) -> None:
@@ -27,7 +27,7 @@ def act_for(caller: Mapping[str, Any]) -> None:
 
 
 def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """User, uid and host of this command; `sudo_user` if it runs under sudo.
+    """Return the user, uid and host of this command or the caller it serves, plus `sudo_user` under sudo.
 
     sudo's value is only a variable in root's environment: a hint, not proof.
 
@@ -44,7 +44,9 @@ def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str
 
 
 def origin() -> dict[str, Any]:
-    """Where this command comes from; empty if it serves a caller."""
+    """Return how this command was started: `via`, the login and the ssh client. Empty if it serves
+    a caller.
+    """
     if caller_context.identity:
         return {}
     ssh = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
@@ -52,7 +54,9 @@ def origin() -> dict[str, Any]:
 
 
 def login_of(pid: int) -> dict[str, int]:
-    """Who logged in to start a process, whatever su and sudo did since (pam_loginuid(8)); empty if nobody."""
+    """Return the login uid and session of a process, which su and sudo don't change
+    (pam_loginuid(8)), or {}.
+    """
     with suppress(OSError, ValueError):
         uid, session = (int(Path(f"/proc/{pid}/{name}").read_text()) for name in ("loginuid", "sessionid"))
         if uid != 0xFFFFFFFF:
@@ -68,7 +72,7 @@ def _name(uid: int) -> str:
 
 
 def format_requester(found: Mapping[str, Any]) -> str:
-    """For a table: alice (root)@host."""
+    """Format a requester for a table, such as `alice (as root)@host`."""
     if not found:
         return "-"
     user = str(found.get("user", "?"))

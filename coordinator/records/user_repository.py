@@ -9,7 +9,9 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
 class UserRepository(Repository):
-    """The snapshots of one uid. A damaged commit names no owner, so only root sees it."""
+    """A repository that shows only one uid's snapshots. A damaged commit names no owner, so only root sees
+    it.
+    """
 
     def __init__(self, whole: Repository, uid: int) -> None:
         super().__init__(whole.backend, whole.config, whole.opened_by)

@@ -1,4 +1,4 @@
-"""Leaving living nodes for spares: by a move, or else by a take that stops the job and a restore."""
+"""Vacating living nodes: migrate the job to spares, or else take and stop it and restore it there."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 _RESTART_WOULD_FAIL = ("busy", "container-stays", "restore-refused", "placement")
-"""Refusals of a move that a restart would meet, too."""
+"""The error codes of a refused migration for which a restart would fail too."""
 
 
 class NotRestartedError(CwError):
@@ -37,7 +37,7 @@ class NotRestartedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class EvacuationOptions:
-    """The options of `migrate` that bring the scheduler in."""
+    """The options of `migrate` that allow a restart instead, and that drain the source nodes."""
 
     or_restart: bool
     gpu: bool
@@ -47,7 +47,11 @@ class EvacuationOptions:
 def evacuate(
     request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
-    """:raises CwError: with the exit codes of :func:`migrate`."""
+    """Get spare nodes and migrate the job to them. With `or_restart`, restart it there if migration is
+    refused.
+
+    :raises CwError: with the exit codes of :func:`migrate`.
+    """
     jobs, notes = site.store.cluster, list[str]()
     job = current_record(jobs, site.job(request.job), site.cluster)
     request.check(job)

@@ -1,4 +1,8 @@
-"""Finding out what a job has lost, and waiting for proof that its silent nodes are dead."""
+"""The failure detector: finds what a job has lost, and declares an unreachable node dead once there is proof.
+
+Proof is one of: the scheduler says that the node is off, the user passes --assume-dead, or the job's lease
+has expired.
+"""
 
 from __future__ import annotations
 
@@ -37,19 +41,23 @@ class DeathUnprovenError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class NodeLossReport:
-    """What is known about a job's nodes."""
+    """The trees that a job has lost, and the proof that their nodes are dead."""
 
     loss: JobLoss
     census: NodeSurvey
     proofs: dict[str, str]
-    """For each suspect: `scheduler`, `assumed`, or `lease`, which holds only after the job is fenced."""
+    """The proof of death for each unreachable node: `scheduler`, `assumed`, or `lease`, which holds only
+    after fencing.
+    """
     lease: leases.LeaseStatus | None
     at: float = field(default_factory=time.time)
 
 
 @dataclass(slots=True)
 class FailureDetector:
-    """Changes nothing, except that it settles a move whose command has died."""
+    """Decides which nodes of a job are dead. It changes nothing, except to settle a migration whose command
+    died.
+    """
 
     job: str
     jobs: ClusterJobStore
@@ -60,7 +68,7 @@ class FailureDetector:
     tell: Callable[[str], None]
 
     def wait_for_proof(self, limit: timedelta) -> NodeLossReport:
-        """Ask until every silent node of the job has answered or is proven dead.
+        """Poll until every unreachable node of the job has answered or is proven dead.
 
         :raises DeathUnprovenError: that has not happened within `limit`.
         """
@@ -91,7 +99,7 @@ class FailureDetector:
             before = self.jobs.find(self.job)
             off = self._powered_off_nodes(job) if job else set()
             found = survey_nodes(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
-            if self.jobs.find(self.job) == before:  # or a move has just ended
+            if self.jobs.find(self.job) == before:  # or a migration has just ended
                 break
         lease = leases.lease_status(self.job, self.cluster) if self._has_quorum(found) else None
         others = moving = undecided_migration_nodes(self.jobs, self.job)
@@ -112,7 +120,11 @@ class FailureDetector:
         return NodeLossReport(loss, found, proofs, lease)
 
     def _powered_off_nodes(self, job: ClusterJob) -> set[str]:
-        """A bad record of some other node must not void the proof for the job's own."""
+        """Return the nodes that the scheduler reports as off.
+
+        If the query for all nodes fails, ask about the job's alone: another node's bad record must not void
+        the proof.
+        """
         for nodes in (list(self.cluster.nodes), job.nodes):
             try:
                 states = scheduler_of(job, self.settings).states(nodes)
@@ -144,9 +156,11 @@ class FailureDetector:
 
 
 def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
-    """Fencing ends every tree. So all must be guarded, and the job must be beyond saving.
+    """Return whether the lease may serve as proof of death.
 
-    :param paused: seconds that we have seen it wait for the verdict of a move.
+    Fencing kills every tree, so all trees must have a lease, and the job must be unable to continue.
+
+    :param paused: how many seconds we have seen the job wait for the outcome of a migration.
     """
     nodes = loss.job.nodes
     if len(lease.left) < len(nodes):

@@ -30,7 +30,7 @@ class TreeRecord:
     started: str = ""
     restored_from: str = ""
     quiet_for: float | None = None
-    """Seconds since it last wrote to its log."""
+    """Seconds since the tree last wrote to its log."""
 
     @property
     def runs(self) -> bool:
@@ -43,13 +43,15 @@ class TreeRecord:
 
 @dataclass(frozen=True, slots=True)
 class JobLoss:
-    """A job's state after a census."""
+    """The trees that a job has lost, according to a survey of its nodes."""
 
     job: ClusterJob
     trees: list[int]
-    """Those that are gone, silent or on a broken node. Empty if the job is whole, or has ended by itself."""
+    """The trees that are gone, unreachable or on a broken node. Empty if all run, or if the job has ended by
+    itself.
+    """
     suspects: list[str]
-    """Silent nodes on which a tree may run."""
+    """The unreachable nodes on which a tree may still run."""
 
     @property
     def nodes(self) -> list[str]:
@@ -80,7 +82,7 @@ def assess_loss(
 
 
 def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
-    """The trees whose leases must run out, since a silent node may have them.
+    """Return the trees whose leases must run out, since a silent node may have them.
 
     :param leased: the suspects that only a lease proves dead. One outside the record may have any tree.
     """
@@ -93,7 +95,7 @@ def _in_place(sighting: TreeRecord, job: ClusterJob) -> bool:
 
 
 def _current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
-    """The records of this incarnation's trees."""
+    """Return the records of this incarnation's trees."""
     return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
 
 
@@ -106,7 +108,9 @@ def _restored_since(sighting: TreeRecord, job: ClusterJob) -> bool:
 
 
 def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
-    """Whether another machine has moved, restored or restarted the job since this record was written."""
+    """Return whether another machine has migrated, restored or restarted the job since this record was
+    written.
+    """
     return any(
         (one.runs and not _in_place(one, job) and one not in stale_trees(job, [one]))
         or _restored_since(one, job)
@@ -115,20 +119,23 @@ def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
 
 
 def stale_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
-    """Trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
+    """Return the trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
     return [
         one for one in seen if one.runs and one.incarnation < job.incarnation and one.started < job.started
     ]
 
 
 def orphaned_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
-    """Trees that run on although another of their incarnation has failed, or was killed."""
+    """Return the trees that still run although another tree of their incarnation has failed or was killed."""
     own = _current_trees(job, seen)
     return [one for one in own if one.runs] if any(one.exit_code for one in own) else []
 
 
 def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
-    """A job's record, from its newest snapshot and the nodes. A tree that nobody has keeps its old node."""
+    """Rebuild a job's record from its newest snapshot and the nodes' records.
+
+    A tree that no node reports keeps the node that it had in the snapshot.
+    """
     told = newest.summary["cluster_job"]
     job = ClusterJob(**{part.name: told[part.name] for part in fields(ClusterJob) if part.name in told})
     taken = newest.created.isoformat(timespec="seconds")
@@ -137,7 +144,7 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
         job = replace(
             job, incarnation=last.incarnation, started=last.started, restored_from=last.restored_from
         )
-    # A move leaves a record on its source, so the liveliest counts.
+    # A migration leaves a record on its source, so the most recently active one counts.
     ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
     # An earlier run under this id has left records too, with any number if another machine started it.
     own = [one for one in ranked if one.runs or one.started >= told["started"]]
@@ -146,9 +153,9 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
 
 
 def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
-    """The snapshots that lie in the past of this incarnation; newest first, as `commits`.
+    """Return the snapshots that this incarnation made or descends from, newest first like `commits`.
 
-    An earlier run under the same id does not, nor what was abandoned by restoring an older snapshot.
+    That excludes an earlier run under the same id, and snapshots abandoned by restoring an older one.
     """
     left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
     found: list[Commit] = []
@@ -166,13 +173,16 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:
-    """Whether a snapshot of which only the id is left was taken after a commit."""
+    """Return whether a snapshot of which only the id is left was taken after a commit."""
     seen = snapshot in (commit.snapshot, *commit.before)
     return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
 
 
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
-    """`before` has only the nearest predecessors, so the times in the ids count too."""
+    """Return whether a commit may be older than the snapshot `origin`, and of the same `run`.
+
+    `Commit.before` lists only the nearest predecessors, so the times in the ids are compared too.
+    """
     later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
     return not later and run in ("", first_start_of(commit.summary.get("cluster_job") or {}))
 

@@ -1,4 +1,4 @@
-"""Asking the nodes what they have of a job."""
+"""Asks the nodes which trees of a job they have."""
 
 from __future__ import annotations
 
@@ -16,25 +16,29 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class NodeSurvey:
-    """The nodes' answers."""
+    """What the nodes have answered about a job: their records of its trees, and which nodes answered
+    (`awake`).
+    """
 
     at: float
-    """Seconds since 1970."""
+    """When the nodes were asked, in seconds since 1970."""
     seen: list[TreeRecord]
     awake: list[str]
     idle: list[str]
-    """Nodes that run no job. Those that this job has left come last: they may be sick."""
+    """The nodes that run no job. Those that this job has left come last, since they may be unhealthy."""
     errors: dict[str, CwError]
 
     def raise_agent_errors(self, nodes: Iterable[str]) -> None:
-        """:raises CwError: one of these nodes is alive but can't answer, as with an old agent."""
+        """Raise the error of any of these nodes that is reachable but could not answer, as with an
+        old agent.
+        """
         for node in nodes:
             if node in self.errors and not isinstance(self.errors[node], NodeUnreachableError):
                 raise self.errors[node]
 
 
 def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey:
-    """Takes `deadlines.SILENCE` at most."""
+    """Ask nodes for their records of a job's trees. Waits for `deadlines.SILENCE` at most."""
     at = time.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
         answers = ask_all(
@@ -51,13 +55,14 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
 
 
 def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
-    """The nodes of a move whose verdict we don't know."""
+    """Return the nodes of the job's unfinished migration if its outcome is unknown, or else []."""
     move = jobs.open_migration(job)
     return move.nodes if move and not move.verdict else []
 
 
 def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list[str]:
-    """The nodes that give a reason to run `recover`. Changes nothing.
+    """Return the nodes that are unreachable or have lost their tree, which is reason to recover. Changes
+    nothing.
 
     :raises CwError: an agent is too old.
     """
@@ -67,5 +72,5 @@ def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list
     loss = assess_loss(job, found.seen, found.awake, moving)
     if not (loss.trees or loss.suspects) or jobs.find(job.id) != job:
         return []
-    # During a start, move or restore, trees are missing for a good reason.
+    # During a start, migration or restore, trees are missing for a good reason.
     return loss.suspects if jobs.is_changing(job.id) else list(dict.fromkeys([*loss.nodes, *loss.suspects]))

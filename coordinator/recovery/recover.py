@@ -46,14 +46,16 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _MAX_SNAPSHOTS = 3
-"""If as many fail, the nodes are more likely at fault."""
+"""How many snapshots a recovery tries. If so many fail, the nodes are more likely at fault."""
 _TRY_OLDER_SNAPSHOT = ("restore-aborted", "files-differ")
-"""Files differ for good if the take has caught the job in mid-save (docs/guides/files.md)."""
+"""The error codes after which an older snapshot may work. Files differ permanently if the take caught the job
+in the middle of writing a checkpoint (docs/files.md).
+"""
 _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
 
 class NothingToRecoverFromError(CwError):
-    """Job {job} has lost {nodes}, and no snapshot of this run can be had. The other nodes were not touched.
+    """Job {job} has lost {nodes}, and no snapshot of this run is available. The other nodes were not touched.
 
     Fix: if the store is away, recover again when it is back. Otherwise `cw-snapshot stop {job}`, and start or
     restore the job yourself.
@@ -64,7 +66,7 @@ class NothingToRecoverFromError(CwError):
 
 
 class _JobChangedError(Exception):
-    """Another command has put a tree on a node since the inquest."""
+    """Another command has started a tree of the job since the nodes were surveyed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +85,9 @@ class RecoverRequest:
 
 
 class Recovery:
-    """One run of the command. Nothing of the job is ended before there are proof, a snapshot and spares."""
+    """One run of `cw-snapshot recover`. It kills no tree before it has proof of death, a snapshot
+    and spares.
+    """
 
     def __init__(
         self,
@@ -103,10 +107,15 @@ class Recovery:
         self._report = RecoverReport(request.job)
         self._watch = RecoveryTimer(self._report, cluster, request.step_pattern)
         self._refusals: list[str] = []
-        """The scheduler's. They hold even if we start over."""
+        """The scheduler's errors about releasing or draining nodes. They are reported even if the recovery
+        starts over.
+        """
 
     def run(self) -> RecoverReport:
-        """:raises CwError: the job is not back. Running this again is safe."""
+        """Recover the job, or only plan that, and return the report.
+
+        :raises CwError: the job does not run again. Running this again is safe.
+        """
         if self._request.plan_only:
             self._recover(self._coroner.wait_for_proof(timedelta()))
             return self._report
@@ -130,15 +139,18 @@ class Recovery:
         return found
 
     def _abort_operations(self) -> None:
-        """End the job's takes and moves, which would wait long for the dead."""
+        """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
         ended = abort_takes_and_migrations(self._settings.state_dir, self._job, deadlines.HURRIED_ABORT)
         self._report.notes += [f"aborted {operation}" for operation in ended]
 
     def _resolve_pending_operations(self, found: NodeLossReport) -> bool:
-        """Returns whether to look again. The job may be whole, if only one side of a move has died, or if a
-        restore has just finished.
+        """Abort the job's operations and settle an interrupted migration. Return whether to survey the nodes
+        again.
 
-        :raises BusyError: it is being started or restored.
+        The job may turn out to be intact, if only one side of a migration has died or a restore has just
+        finished.
+
+        :raises BusyError: the job is being started or restored.
         """
         before = self._jobs.find(self._job)
         self._abort_operations()
@@ -147,7 +159,7 @@ class Recovery:
             if move is None or move.verdict or BY_LEASE in found.proofs.values():
                 return self._jobs.find(self._job) != before or not found.loss.suspects
             settle(self._jobs, move, self._cluster.only(found.census.awake), assume_dead=found.proofs)
-        self._report.notes.append(f"settled the interrupted move {move.operation}")
+        self._report.notes.append(f"settled the interrupted migration {move.operation}")
         return True
 
     def _recover(self, found: NodeLossReport) -> RestoreReport | None:
@@ -158,7 +170,7 @@ class Recovery:
             if (known := self._jobs.find(job.id)) and job.incarnation > known.incarnation:
                 where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
                 report.notes.append(
-                    f"another machine has restored it as {where}: take and move it from there"
+                    f"another machine has restored it as {where}: take and migrate it from there"
                 )
             if alone := ", ".join(one.node for one in orphaned_trees(job, found.census.seen)):
                 fix = f"`cw-snapshot stop {job.id}`, then restore it"
@@ -192,7 +204,7 @@ class Recovery:
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
-        """A slow store is worth the wait if what the caches have is of no use to this run."""
+        """Yield the available snapshots. Wait longer for a slow store if the caches have none of this run."""
         job, awake = found.loss.job, found.census.awake
         ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
         with ask() as offered:
@@ -237,7 +249,9 @@ class Recovery:
             answers_of(ask_all(ends))
 
     def _kill_and_fence(self, found: NodeLossReport) -> None:
-        """When this returns, no tree of the job runs anywhere."""
+        """Kill the surviving trees and fence the unreachable ones. On return, no tree of the job runs
+        anywhere.
+        """
         job, safe_at, running = found.loss.job, 0.0, self._still_running(found.census)
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
@@ -251,7 +265,11 @@ class Recovery:
         self._watch.lap("stop")
 
     def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
-        """The store or the scheduler may have taken minutes, and ending incarnation 0 ends any."""
+        """Survey the nodes again, and return the trees that still run.
+
+        The store or the scheduler may have taken minutes, and a request to kill incarnation 0 kills any
+        incarnation.
+        """
         now = survey_nodes(self._job, self._cluster, then.awake)
         if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
             raise _JobChangedError
@@ -260,7 +278,9 @@ class Recovery:
     # -- beginning the new one ----------------------------------------------------------
 
     def _clear_old_stop(self, found: NodeLossReport) -> None:
-        """We have stopped an earlier incarnation, and another machine has begun this one since."""
+        """Replace our record if it says that an earlier incarnation was stopped and another machine began
+        this one.
+        """
         if self._known and self._known.stop_asked:
             with self._jobs.lock(self._job):
                 if self._jobs.find(self._job) == self._known:
@@ -269,7 +289,7 @@ class Recovery:
     def _restore_any(
         self, found: NodeLossReport, commits: Sequence[Commit], nodes: Sequence[str], offered: RecoverySources
     ) -> tuple[Commit, RestoreReport]:
-        """Restore the newest snapshot that works. Each gets two tries before work is given up for it."""
+        """Restore the newest snapshot that works. Each is tried twice before falling back to an older one."""
         tries, notes = [commit for commit in commits for _ in range(2)], self._report.notes
         durable = [one.commit for one in offered.snapshots if one.level == "durable"]
         while True:
@@ -326,7 +346,10 @@ class Recovery:
 
 
 def _advice(error: CwError, job: str) -> str:
-    """An unsure restore advises `stop`, after which the job would not be recovered."""
+    """Return the fix to show for a failed restore.
+
+    A restore with an unknown outcome would advise `stop`, after which the job could not be recovered.
+    """
     again = f"`cw-snapshot recover {job}`, with the same options, tries again."
     if error.code == "restore-unsure" or error.fix == "restore again.":
         return again

@@ -1,4 +1,4 @@
-"""The report of a recovery, and the measuring of what the death has cost."""
+"""The report of a recovery, and the measurement of the time and steps that the node's death has cost."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ class RecoverReport:
 
 
 class RecoveryTimer:
-    """Writes times and steps into a report. Without better evidence, the node died when this was made.
+    """Writes times and steps into a recovery's report. Without better evidence, its creation is the time of
+    death.
 
     :param pattern: finds step numbers in the job's log.
     """
@@ -51,12 +52,14 @@ class RecoveryTimer:
         self._last: step_numbers.LastStep | None = None
 
     def lap(self, phase: str) -> None:
-        """A phase has ended."""
+        """Record the duration of the phase that has just ended."""
         before, self._lapped = self._lapped, time.time()
         self.report.phase_seconds[phase] = round(self._lapped - before, 3)
 
     def time_death(self, found: NodeLossReport) -> None:
-        """Call it before the survivors are ended: their logs are evidence."""
+        """Estimate when the node died. Call this before the surviving trees are killed, since their logs are
+        evidence.
+        """
         job, report = found.loss.job, self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.census.awake}
         self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
@@ -75,7 +78,10 @@ class RecoveryTimer:
             report.death_timed_by = "command"
 
     def time_redone(self, job: ClusterJob, commit: Commit) -> None:
-        """From the snapshot's pause to the death. An older release has dated only the end of its upload."""
+        """Record the seconds of lost work, from the snapshot's pause to the node's death.
+
+        Snapshots of older releases record only the end of their upload.
+        """
         if commit.snapshot == job.restored_from:
             kept_until = datetime.fromisoformat(job.started).timestamp()
         else:

@@ -1,4 +1,4 @@
-"""Exchanging some nodes of a job for spares, in agreement with its scheduler."""
+"""Replacing some nodes of a job with spares, in agreement with its scheduler."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class NodeReplacement:
-    """:param notes: gets what the scheduler refuses afterwards, when the job no longer depends on it."""
+    """Acquires spare nodes for a job, and afterwards releases the nodes that the job does not use.
+
+    :param notes: collects the scheduler's errors from that release, on which the job no longer depends.
+    """
 
     job: ClusterJob
     jobs: ClusterJobStore
@@ -29,7 +32,9 @@ class NodeReplacement:
     def to_replace(
         self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
     ) -> tuple[list[str], list[str]]:
-        """The nodes to give up, and the best of the `named` spares. A node that is back keeps its trees."""
+        """Return the nodes to replace, and the best of the `named` spares. A node that answers again keeps
+        its trees.
+        """
         job, awake = self.job, found.awake
         dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]
         usable = [node for node in named if node in awake and node not in job.nodes]
@@ -50,11 +55,11 @@ class NodeReplacement:
     def acquire(
         self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, drain: str | None
     ) -> Iterator[dict[str, str]]:
-        """A spare for each old node. In the end, the scheduler gets back whichever the job is not on.
+        """Yield a mapping from each old node to its spare. On exit, release the nodes that the job is not on.
 
-        :param named: one for each, or none to let the scheduler choose.
+        :param named: one spare for each old node, or none to let the scheduler choose.
         :param drain: the reason to drain the nodes that the job has left.
-        :raises CwError: there are too few.
+        :raises CwError: there are too few spares.
         """
         new = list(named)
         if old and not named:

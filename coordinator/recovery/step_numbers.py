@@ -1,4 +1,4 @@
-"""Step numbers, as far as a job prints them. From outside, nothing else says what a step is."""
+"""Finds training step numbers in a job's log, which is the only way to know them from outside the job."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from cw_snapshot.errors import CwError
 
 DEFAULT_STEP_PATTERN = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
 _TAIL = 500
-"""Lines; a crash may have added many."""
+"""How many lines at the end of a log are searched. A crash may have added many."""
 _LONGEST = 18
 
 
 def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
-    """The numbers that the pattern's first group finds. An unfinished line may lack digits, so skip it."""
+    """Return the numbers that the pattern's first group finds. An unfinished line may lack digits, so skip
+    it.
+    """
     lines = re.split(r"[\r\n]", output.decode(errors="replace"))[:-1]
     found = (match[1] or "" for line in lines if (match := pattern.search(line)))
     return [int(text) for text in found if text.isdecimal() and len(text) <= _LONGEST]
@@ -37,7 +39,11 @@ class LastStep:
 def last_step(
     job: str, survivors: Mapping[int, str], cluster: Cluster, pattern: re.Pattern[str]
 ) -> LastStep | None:
-    """:param survivors: nodes by tree. Frameworks print on their first rank or on their last."""
+    """Return the last step in the log of the first or last surviving tree, where frameworks print their
+    steps.
+
+    :param survivors: the node of each surviving tree.
+    """
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
         with suppress(CwError), cluster.connect([survivors[tree]]) as clients:
             if found := steps_in(clients[survivors[tree]].log(job, tree, 0, _TAIL).data, pattern):

@@ -1,4 +1,4 @@
-"""resume-or-run, and notices that a node will be taken away.
+"""`resume-or-run`: restore a job or start it, and take it when a preemption notice arrives.
 
-Knows nothing of phases: it calls lead/.
+Start with `attempts`, which chooses the snapshot. `preemption` waits for the notice.
 """

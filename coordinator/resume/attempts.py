@@ -25,10 +25,12 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader
 
 _TRIES = 2
-"""Attempts per snapshot when criu fails: memory may have been short."""
+"""How often a snapshot is tried when criu fails, since memory may have been short only for a moment."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
 RETRY_LATER = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
-"""The job is or may be running, or an agent is full, so another snapshot would fail the same way."""
+"""Error codes that mean that the job may be running or an agent is full. Any snapshot would fail the same
+way.
+"""
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
     "config-damaged",
@@ -39,13 +41,14 @@ _KEYS_AND_STATE = {
     "state-damaged",
 }
 _NOT_THE_SNAPSHOTS_FAULT = _NEWER_OR_ELSEWHERE | _KEYS_AND_STATE | {"container-too-small", "start-refused"}
-"""The snapshot is not at fault: a newer version of cw-snapshot, a healthy disk, the right key, more memory
-or a repaired node can restore it. An older one would throw away work."""
+"""Error codes for which the snapshot is not at fault: a newer cw-snapshot, a healthy disk, the right key,
+more memory or a repaired node can restore it. Falling back to an older snapshot would throw away work.
+"""
 _MISSING = "object-missing"
 _REPAIRABLE = "chunk-missing"
-"""Perhaps it is only the index that has lost them."""
+"""The error code for missing chunks. Only the index may have lost them, so it does not prove damage."""
 _RESTORE_FAILED = (ExitCode.ABORTED, ExitCode.INTERNAL)
-"""The ways a restore can end without a running job, whatever the cause."""
+"""The exit codes of a restore that began and failed, whatever the cause."""
 
 
 class NotResumedError(CwError):
@@ -82,7 +85,7 @@ class OtherOwnersSnapshotsError(CwError):
 
 @dataclass(slots=True)
 class ResumeResult:
-    """What became of a job."""
+    """The result of :func:`resume`: which snapshot was restored, and which failed before it."""
 
     job: str
     snapshot: str | None = None
@@ -108,9 +111,9 @@ def resume(
 
     :param restore: brings a job back, or raises and leaves nothing behind.
     :param tell: receives each snapshot's failure before the next is tried.
-    :param owner: the job's. None: the only one that the id has had, or else root.
+    :param owner: the job's owner. None means the only owner that the id has had, or else root.
     :raises CwError: the job runs, or may; or another version of cw-snapshot has made a snapshot.
-    :raises NotResumedError, StrictlyNotResumedError: it must not be started from scratch.
+    :raises NotResumedError, StrictlyNotResumedError: nothing was restored, and a fresh start would lose work.
     :raises OtherOwnersSnapshotsError: see :func:`newest_good`.
     :raises StoreError: the store does not answer.
     """
@@ -167,9 +170,10 @@ def resume(
 
 
 def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:
-    """The snapshots of a job that are not marked as bad, newest first. Takes `owner` as :func:`resume` does.
+    """Return the snapshots of a job that are not marked as bad, newest first. Takes `owner` as :func:`resume`
+    does.
 
-    :raises OtherOwnersSnapshotsError: only others have some, so the owner may be a mistake.
+    :raises OtherOwnersSnapshotsError: only other owners have snapshots, so `owner` may be wrong.
     """
     found = snapshots_of(repository, job)
     owners = sorted({one.owner for one in found})
@@ -180,8 +184,10 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
 
 
 def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
-    """Whether we see everything a snapshot needs. If so, a node that does not is using another store, for
-    example because a share is not mounted."""
+    """Return whether this machine sees every object that a snapshot needs.
+
+    If so, a node that misses one is using another store, for example because a share is not mounted.
+    """
     try:
         for node in repository.read_commit(ref).nodes:
             TreeReader(repository, node.ref).check()

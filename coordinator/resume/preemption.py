@@ -20,17 +20,17 @@ T = TypeVar("T")
 _POLL_INTERVAL = timedelta(milliseconds=200)
 """How often to check whether the job still runs, and whether another thread got the signal."""
 _FIRST_FORECAST = timedelta(seconds=10)
-"""Delay after the initial forecast. Jobs grow, most of them in their first minutes."""
+"""The delay before the take's duration is estimated again. Jobs grow, mostly in their first minutes."""
 _FORECAST = timedelta(minutes=5)
 """The interval between forecasts doubles up to this limit."""
 _NEXT_TRY = timedelta(seconds=1)
 _TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
-"""Failures that may not recur on the next take."""
+"""The exit codes of failures that may not recur on the next take."""
 _ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
 
 
 def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]:
-    """Whether a snapshot will be durable in time, and a message that says so.
+    """Return whether a snapshot would be durable within the grace period, and a message that says so.
 
     :param expected: seconds until it is durable; None if unknown.
     """
@@ -47,7 +47,7 @@ def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]
 
 @dataclass(frozen=True, slots=True)
 class PreemptionNotice:
-    """A signal that comes some time before a node is taken away.
+    """A signal that announces that the node will be taken away after a grace period.
 
     :param tell: receives messages for the user.
     """
@@ -76,7 +76,7 @@ class PreemptionNotice:
         signal.signal(self.number, lambda *_: self._came.set())
 
     def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
-        """Wait for the signal; false when the job has ended before.
+        """Wait for the signal. Return False if the job ends first.
 
         Reports whether a snapshot fits the grace period, at the start and whenever that changes.
 

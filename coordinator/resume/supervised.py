@@ -1,6 +1,6 @@
-"""A job that one command restores or starts, awaits, and saves when its node is taken away.
+"""The job of `resume-or-run`, which restores or starts it, waits for it, and takes it on a preemption notice.
 
-Jobs on several nodes: :mod:`supervised_nodes`.
+Jobs on several nodes: :mod:`supervised_cluster`.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ Log = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class FileOptions:
-    """What `--files` asks for."""
+    """The value of `--files`: what a restore does about files that have changed since the take."""
 
     policy: FilePolicy
     folder: Path | None = None
 
 
 class SupervisedJob(ABC):
-    """What can be done with the job."""
+    """The operations that `resume-or-run` needs on its job, whether that runs here or on several nodes."""
 
     request: StartRequest
     repository: Repository
@@ -52,7 +52,9 @@ class SupervisedJob(ABC):
     files: FileOptions
     tell: Log
     log_begin: int | None
-    """Where in its log the output of this incarnation begins, in bytes; None: where the log ends now."""
+    """The byte offset in the job's log at which this incarnation's output begins; None for the
+    current end.
+    """
 
     @property
     def _store(self) -> JobRecords:
@@ -60,19 +62,24 @@ class SupervisedJob(ABC):
 
     @property
     def _assumed_dead(self) -> list[str]:
-        """Nodes that count as dead if they don't answer."""
+        """Return the nodes that count as dead if they don't answer."""
         return []
 
     @abstractmethod
     def _site(self, *, running: bool) -> Executor:
-        """Where it is `running`, or else where to restore it."""
+        """Return the executor for the nodes that the job is `running` on, or else for those to
+        restore it on.
+        """
 
     @abstractmethod
     def refuse_if_running(self) -> None:
-        """:raises CwError: it runs, or may."""
+        """Check that no earlier incarnation of the job is running.
+
+        :raises CwError: the job runs, or may be running.
+        """
 
     def restore(self, ref: SnapshotRef) -> None:
-        """Bring it back, or raise and leave nothing behind."""
+        """Restore the job from a snapshot. On failure, raise and leave nothing behind."""
         files, start = self.files, self.request
         request = RestoreRequest(
             ref, files.policy, files.folder, self._assumed_dead, lease=start.lease, findings=start.findings
@@ -84,18 +91,20 @@ class SupervisedJob(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start it from the beginning."""
+        """Start the job from the beginning."""
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
-        """`incarnation`, `command`, `start_findings`, and where it is."""
+        """Return the job's `incarnation`, `command` and `start_findings`, and its `log` or `nodes`."""
 
     @abstractmethod
     def runs(self) -> bool:
-        """Whether the whole job is running. Must be cheap: it is called several times a second."""
+        """Return whether the whole job is running. Must be cheap: it is called several times a second."""
 
     def expected_durable_seconds(self) -> float | None:
-        """After how many seconds a snapshot would be durable, as far as that is known."""
+        """Estimate the seconds until a snapshot taken now would be durable. Return None if that is
+        unknown.
+        """
         try:
             return self._site(running=True).expected_durable(self._take)
         except CwError:  # it has just ended
@@ -106,7 +115,7 @@ class SupervisedJob(ABC):
         return TakeRequest(self.request.job, stop=True, gpu=self.request.gpu)
 
     def save(self) -> str:
-        """Take it, and end it once that is durable; returns the snapshot's id."""
+        """Take the job and kill it once the snapshot is durable. Return the snapshot's id."""
         report = take(self._take, self._site(running=True), self.repository, NoProgress())
         for finding in merge_similar(report.findings):
             self.tell(f"{label(finding)}: {finding}")
@@ -116,16 +125,16 @@ class SupervisedJob(ABC):
 
     @abstractmethod
     def end(self) -> None:
-        """Tell it to end, as its scheduler does."""
+        """Send the job SIGTERM, as its scheduler would."""
 
     @abstractmethod
     def wait(self) -> int:
-        """Wait for its end; returns its status, or 75 when a `take --stop` has saved and ended it."""
+        """Wait for the job to end. Return its exit status, or 75 if `take --stop` has saved and ended it."""
 
 
 @dataclass(slots=True)
 class SupervisedLocalJob(SupervisedJob):
-    """A job of this node."""
+    """A job of `resume-or-run` that runs on this node alone."""
 
     request: StartRequest
     repository: Repository

@@ -1,4 +1,4 @@
-"""Supervise a job on several nodes."""
+"""The job of `resume-or-run` when it runs on several nodes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 @dataclass(slots=True)
 class SupervisedClusterJob(SupervisedJob):
-    """A job on several nodes."""
+    """A job of `resume-or-run` that runs on several nodes, through their agents."""
 
     request: StartRequest
     repository: Repository
@@ -43,8 +43,9 @@ class SupervisedClusterJob(SupervisedJob):
     nodes: Sequence[str]
     tell: Log
     started_again: bool
-    """The scheduler requeued it. Surviving trees are stopped, and unreachable nodes outside the new
-    allocation count as dead. Slow ones don't: the scheduler has not ended their trees."""
+    """Whether the scheduler has requeued the job. If so, surviving trees are stopped, and unreachable nodes
+    outside the new allocation count as dead. Slow nodes don't: the scheduler has not ended their trees.
+    """
     log_begin: int | None = 0
     _runs: jobs.RunningCheck | None = None
 
@@ -97,7 +98,10 @@ class SupervisedClusterJob(SupervisedJob):
         return self._runs()
 
     def end(self) -> None:
-        """The agents would keep the job after its allocation has ended, so a recovery must give way."""
+        """Stop the job on all nodes, and abort a recovery in progress.
+
+        Otherwise the agents would keep the job running after its allocation has ended.
+        """
         self._store.cluster.mark_stop_requested(self._job)
         if restoring := running_restore(self.settings.state_dir, self.request.job):
             with suppress(CwError):  # it has just ended

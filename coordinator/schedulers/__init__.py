@@ -1,4 +1,7 @@
-"""Whoever hands out a cluster's nodes: their states, spares, and draining (docs/guides/failures.md)."""
+"""Cluster schedulers: node states, spare nodes and draining (docs/spares.md).
+
+`scheduler` has the interface, `slurm` and `plain` implement it, and :func:`scheduler_of` chooses one.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ __all__ = ["NoSparesError", "NodeState", "Scheduler", "scheduler_of"]
 
 
 def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
-    """The scheduler of a job's nodes. Use one object for all calls of a recovery or a move.
+    """Return the scheduler of a job's nodes. Use one object for all calls of a recovery or a migration.
 
     :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
     """

@@ -15,8 +15,9 @@ from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError
 
 OFF_SECONDS = 30.0
-"""How long `NODE.off` counts: less than a node needs to boot and get a job, so a poller that dies leaves no
-false proof."""
+"""For how many seconds after its last write `NODE.off` is valid. This is less than a node needs to boot and
+get a job, so a poller that dies leaves no false proof of death.
+"""
 _SKEW_SECONDS = 5.0
 """A file server's clock may be this far ahead."""
 _REASON_BYTES = 500
@@ -38,7 +39,10 @@ class NodeStateFiles:
     folder: Path
 
     def state(self, node: str) -> NodeState:
-        """:raises NodeStatesError: a file exists but can't be read."""
+        """Read a node's state from its files.
+
+        :raises NodeStatesError: a file exists but can't be read.
+        """
         off = self._read(f"{node}.fenced") or self._read(f"{node}.off", expires=True)
         drain = self._read(f"{node}.drain")
         return NodeState(off=bool(off), draining=bool(drain), reason=off or drain)
@@ -55,7 +59,9 @@ class NodeStateFiles:
             raise NodeStatesError(path=path, why=error.strerror) from error
 
     def _read(self, name: str, *, expires: bool = False) -> str:
-        """A mark's reason, or its path if it gives none; empty without a valid mark."""
+        """Return the reason in a state file, or its path if it is empty. Return "" if it is missing or
+        expired.
+        """
         path = self.folder / name
         try:
             written = path.stat().st_mtime

@@ -1,4 +1,4 @@
-"""What recoveries and moves ask of a scheduler."""
+"""The interface through which recoveries and migrations use a scheduler."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class NodeState:
     """What a scheduler knows about one node."""
 
     off: bool = False
-    """It is certain that nothing runs there. A node that merely does not answer is not off."""
+    """Whether it is certain that nothing runs on the node. A node that merely does not answer is not off."""
     draining: bool = False
-    """Jobs should leave it, and none may come."""
+    """Whether jobs should leave the node, and no new ones may start there."""
     reason: str = ""
 
 
@@ -35,7 +35,7 @@ class Scheduler(ABC):
 
     @abstractmethod
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
-        """The state of each of these nodes."""
+        """Return the state of each of these nodes."""
 
     @abstractmethod
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
@@ -47,12 +47,12 @@ class Scheduler(ABC):
 
     @abstractmethod
     def claim(self, nodes: Sequence[str]) -> None:
-        """Get the spares that the user has named."""
+        """Acquire the spare nodes that the user has named."""
 
     @abstractmethod
     def release(self, nodes: Sequence[str]) -> None:
-        """Return spares that this object got and the job did not use."""
+        """Give back spare nodes that this object acquired and the job did not use."""
 
     @abstractmethod
     def leave(self, node: str, reason: str | None) -> None:
-        """The job has left a node. With a reason, drain the node."""
+        """Tell the scheduler that the job has left a node. If a reason is given, also drain the node."""

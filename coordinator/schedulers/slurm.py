@@ -38,15 +38,20 @@ class AllocationNotOwnedError(CwError):
 
 
 class SlurmScheduler(Scheduler):
-    """:param plain: the site's node states and list of spares, which hold here too.
-    :param limit: how long a request may wait in Slurm's queue."""
+    """Gets spare nodes from Slurm, and drains and releases the nodes that a job has left.
+
+    :param plain: the cluster file's node states and list of spares, which apply here too.
+    :param limit: how long a request may wait in Slurm's queue.
+    """
 
     def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
         self._plain, self._job, self._limit = plain, plain.job, limit
         self._number = self._job.labels[slurm_allocation.JOB_LABEL]
         self._added: list[str] = []
         self._verified = False
-        """The allocation was seen to hold a node of the job; it may give them all up afterwards."""
+        """Whether the allocation was seen to hold a node of the job. It may give all of them up
+        afterwards.
+        """
 
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
         states = self._plain.states(nodes)
@@ -91,7 +96,9 @@ class SlurmScheduler(Scheduler):
             client.shrink(found, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:
-        """The job's allocation and its nodes. The label comes from a user's environment: verify it."""
+        """Return the job's allocation and its nodes. The job's label comes from a user's environment, so
+        verify it.
+        """
         if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
             raise self._unusable("that is no job number")
         found = client.job(f"--jobs={self._number}")
@@ -147,7 +154,7 @@ class SlurmScheduler(Scheduler):
     def _unfit_reason(
         self, node: str, one: SlurmNode | None, partition: str, pool: Sequence[str] | None
     ) -> str:
-        """Why a node can't be a spare; empty if it can."""
+        """Return why a node can't be a spare, or "" if it can."""
         if one is None or partition not in one.tiers:
             return f"not in partition {partition}, and Slurm expands a job only within its partition"
         if one.out_of_service or one.has("not_responding"):

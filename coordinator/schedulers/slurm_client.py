@@ -1,4 +1,4 @@
-"""Slurm's commands, each with a deadline."""
+"""Runs Slurm's commands, each with a timeout."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ from cw_snapshot.errors import CwError, ExitCode
 COMMAND_TIMEOUT = timedelta(seconds=15)
 """A little more than Slurm's default MessageTimeout, so that a command can say what is wrong."""
 _INHERITED = ("PATH", "LD_LIBRARY_PATH", "SLURM_CONF", "SLURM_CONF_SERVER")
-"""Other variables filter squeue's output, change what salloc asks for, or are root's secrets."""
+"""The only variables that Slurm's commands inherit. Others could filter squeue's output, change what salloc
+asks for, or hold root's secrets.
+"""
 _WATCHDOG = """
 trap '' HUP TERM
 read -r finished || { kill -TERM 0; sleep 1; }
 for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
 """
-"""Cancels a request when we are done or dead. Its process group holds only itself and salloc."""
+"""A shell script that cancels our request for nodes when we finish or die. Its process group holds only
+itself and salloc.
+"""
 WITHOUT_SLURM = "To pass over Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with --to."
 _FIXES = {
     "allocate failed: Requested operation not supported": (
@@ -62,8 +66,11 @@ def _environment() -> dict[str, str]:
 def run(
     what: str, *words: str, limit: timedelta = COMMAND_TIMEOUT, cwd: str = "/", **how: Any
 ) -> subprocess.CompletedProcess[str]:
-    """:param what: completes "Slurm did not".
-    :raises SlurmRefusedError: with the command's own words."""
+    """Run a Slurm command and return its result.
+
+    :param what: completes "Slurm did not" in the error message.
+    :raises SlurmRefusedError: the command failed; the evidence is its own output.
+    """
     seconds = limit.total_seconds()
     try:
         done = subprocess.run(
@@ -88,19 +95,19 @@ def _ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
 
 
 def job(*selection: str) -> SlurmJob:
-    """The one job that these options of squeue select."""
+    """Return the one job that these options of squeue select."""
     words = ("squeue", *selection, "--states=all", f"--Format={slurm_output.JOB_FORMAT}")
     return _ask(f"describe the job ({selection[0]})", slurm_output.parse_job, *words)
 
 
 def nodes() -> dict[str, SlurmNode]:
-    """All nodes that are in a partition."""
+    """Return all nodes that are in a partition, by name."""
     words = ("sinfo", "--Node", f"--Format={slurm_output.NODE_FORMAT}")
     return _ask("describe its nodes", slurm_output.parse_nodes, *words)
 
 
 def cpus_of(found: SlurmJob) -> int:
-    """How many CPUs a job's nodes have, allocated to it or not."""
+    """Return how many CPUs a job's nodes have, whether or not they are allocated to the job."""
     words = ("sinfo", "--Node", f"--nodes={found.hostlist}", f"--Format={slurm_output.CPU_FORMAT}")
     return sum(_ask("describe the job's nodes", slurm_output.parse_cpus, *words).values())
 
@@ -118,7 +125,10 @@ def drain(node: str, reason: str) -> None:
 
 
 def check_expansion(target: SlurmJob) -> None:
-    """:raises SlurmRefusedError: Slurm would wait for a node or preempt its job, and then not add it."""
+    """Check that Slurm can add nodes to this job.
+
+    :raises SlurmRefusedError: Slurm would wait for a node or preempt its job, and then not add it.
+    """
     if not (target.asked_gres or target.exclusive):
         return
     shown = run("show its configuration", "scontrol", "show", "config").stdout
@@ -133,7 +143,8 @@ def check_expansion(target: SlurmJob) -> None:
 
 
 def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timedelta) -> list[str]:
-    """Add nodes to a running job: allocate them as a second job, which then hands them over.
+    """Add nodes to a running job and return them. They are allocated as a second job, which then hands them
+    over.
 
     :param limit: how long that job may wait in the queue.
     """
@@ -167,8 +178,11 @@ def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
 
 
 def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[str]]:
-    """Returns the job's nodes afterwards, and what scontrol said. Its status tells too little: 22.05 tries
-    for a few seconds, says "Job update not available right now", and exits with 0."""
+    """Run `scontrol update`. Return the job's nodes afterwards, and scontrol's output.
+
+    Its exit status is not enough: 22.05 tries for a few seconds, says "Job update not available right now",
+    and exits with 0.
+    """
     with tempfile.TemporaryDirectory() as folder:  # scontrol writes slurm_job_N_resize.sh
         done = run(what, "scontrol", "update", *update, cwd=folder)
     return set(nodes_of(job(f"--jobs={target.number}"))), (done.stdout + done.stderr).splitlines()
@@ -176,7 +190,10 @@ def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[s
 
 @contextmanager
 def _cancelled_afterwards(name: str) -> Iterator[int]:
-    """No Slurm job of this name outlives the context, even if we are killed. Yields salloc's group."""
+    """Cancel the Slurm job of this name when the context ends, even if we are killed.
+
+    Yields the process group in which salloc must run.
+    """
     watchdog = subprocess.Popen(
         ["/bin/sh", "-c", _WATCHDOG, "sh", name],
         stdin=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""What squeue, sinfo and scontrol print, and what follows from it. Pure.
+"""Parsers for the output of squeue, sinfo and scontrol. Pure.
 
 `--Format=NAME:|` prints a field in full, then a bar (squeue(1)). The one field of free text comes last.
 """
@@ -20,7 +20,7 @@ _UNSET = ("(null)", "N/A", "n/a")
 
 @dataclass(frozen=True, slots=True)
 class SlurmJob:
-    """One line of squeue."""
+    """A Slurm job, from one line of squeue's output."""
 
     number: int
     uid: int
@@ -33,9 +33,11 @@ class SlurmJob:
     account: str
     reservation: str
     allocated: str
-    """Such as `cpu=8,mem=1.50G,node=2`."""
+    """The allocated resources (TRES), such as `cpu=8,mem=1.50G,node=2`."""
     gres: str
-    """Asked for per node, such as `gres:gpu:8`; the next three per job, socket and task."""
+    """The generic resources requested per node, such as `gres:gpu:8`. The next three are per job, socket and
+    task.
+    """
     per_job: str
     per_socket: str
     per_task: str
@@ -49,12 +51,12 @@ class SlurmJob:
 
     @property
     def asked_gres(self) -> list[str]:
-        """The generic resources that it asked for, in whichever way."""
+        """Return the generic resources that the job requested, whether per node, job, socket or task."""
         asked = ",".join((self.gres, self.per_job, self.per_socket, self.per_task)).split(",")
         return [one for one in asked if re.match("gres[:/]", one) and not re.search("[:=]0$", one)]
 
     def expansion_obstacle(self, configuration: Mapping[str, str]) -> str:
-        """Why Slurm would allocate another node and then refuse to add it; empty if it would not.
+        """Return why Slurm would allocate another node and then refuse to add it, or "" if it would add it.
 
         select/cons_tres merges no jobs that have a list of GRES (select_p_job_expand). An exclusive job gets
         that list whenever there are GresTypes, even on nodes without any. The other plugins merge them.
@@ -69,11 +71,13 @@ class SlurmJob:
 
     @property
     def cpus(self) -> int:
-        """On all its nodes."""
+        """Return the number of CPUs allocated to the job on all its nodes."""
         return int(self._totals().get("cpu", 0))
 
     def expansion_options(self) -> list[str]:
-        """salloc's options for more nodes like the job's. Slurm insists on the same partition and QOS."""
+        """Return salloc's options for more nodes like the job's. Slurm requires the same partition
+        and QOS.
+        """
         options = {
             "dependency": f"expand:{self.number}",
             "partition": self.partition,
@@ -88,7 +92,9 @@ class SlurmJob:
         return [f"--{name}={value}" for name, value in options.items() if value]
 
     def _per_node(self, resource: str) -> int:
-        """The job's average, memory in MiB; 0 if Slurm does not count it."""
+        """Return the job's average of a resource per node (memory in MiB), or 0 if Slurm does not
+        count it.
+        """
         totals = self._totals()
         return int(totals.get(resource, 0) / max(1, totals.get("node", 1)))
 
@@ -99,10 +105,10 @@ class SlurmJob:
 
 @dataclass(frozen=True, slots=True)
 class SlurmNode:
-    """The lines of sinfo about one node."""
+    """A Slurm node, from sinfo's lines about it."""
 
     state: str
-    """Such as `allocated+drain`."""
+    """The node's state with its flags, such as `allocated+drain`."""
     reason: str
     tiers: dict[str, int] = field(default_factory=dict)
     """The PriorityTier of each of its partitions."""
@@ -112,17 +118,23 @@ class SlurmNode:
 
     @property
     def out_of_service(self) -> bool:
-        """Slurm wants no job there. No state proves that a node is off: DOWN says that slurmd is silent, and
-        POWERED_DOWN that SuspendTimeout has passed, whatever SuspendProgram did (slurm.conf(5))."""
+        """Return whether Slurm wants no job on the node.
+
+        No state proves that a node is off: DOWN says that slurmd is silent, and POWERED_DOWN that
+        SuspendTimeout has passed, whatever SuspendProgram did (slurm.conf(5)).
+        """
         return self.has("down", "drain", "fail")
 
     def readiness(self, partition: str) -> tuple[bool, bool]:
-        """Sorts idle nodes first, then those whose work the partition may be able to preempt."""
+        """Return a sort key: idle nodes first, then those whose jobs the partition may be able to preempt."""
         return self.state != "idle", min(self.tiers.values()) >= self.tiers[partition]
 
 
 def parse_job(text: str) -> SlurmJob:
-    """:raises ValueError: it is not exactly one job in :data:`JOB_FORMAT`."""
+    """Parse squeue's output for one job.
+
+    :raises ValueError: it is not exactly one job in :data:`JOB_FORMAT`.
+    """
     lines, bars = text.splitlines(), JOB_FORMAT.count("|")
     if len(lines) != 1 or lines[0].count("|") < bars:
         raise ValueError(f"expected one job, got {text[:200]!r}")
@@ -131,20 +143,26 @@ def parse_job(text: str) -> SlurmJob:
 
 
 def parse_configuration(text: str) -> dict[str, str]:
-    """The settings of `scontrol show config` that have a value."""
+    """Return the settings of `scontrol show config` that have a value."""
     found = re.findall(r"^(\w+) *= (\S+)", text, re.MULTILINE)
     return {name: value for name, value in found if value not in _UNSET}
 
 
 def parse_cpus(text: str) -> dict[str, int]:
-    """:raises ValueError: there is no node in :data:`CPU_FORMAT`."""
+    """Parse sinfo's output into the number of CPUs of each node.
+
+    :raises ValueError: there is no node in :data:`CPU_FORMAT`.
+    """
     if not (found := re.findall(r"^([^|\s]+)\|(\d{1,9})\|", text, re.MULTILINE)):
         raise ValueError(f"expected nodes, got {text[:200]!r}")
     return {node: int(cpus) for node, cpus in found}
 
 
 def parse_nodes(text: str) -> dict[str, SlurmNode]:
-    """:raises ValueError: there is no node in :data:`NODE_FORMAT`."""
+    """Parse sinfo's output into nodes by name.
+
+    :raises ValueError: there is no node in :data:`NODE_FORMAT`.
+    """
     nodes: dict[str, SlurmNode] = {}
     # Other lines continue a reason.
     for line in re.finditer(r"^([^|\s]+)\|([^|\s]*)\|(\d{1,9})\|([^|\s]+)\|(.*)$", text, re.MULTILINE):

@@ -1,4 +1,7 @@
-"""Whether an allocation covers a job on nodes. Its ranks run below the agents, outside Slurm's cgroups."""
+"""The check at a job's start that its Slurm allocation has the job's nodes to itself.
+
+The ranks of a job on several nodes run below the agents, outside Slurm's cgroups.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _NAMED = 5
 
 
 def findings(number: str, nodes: Sequence[str]) -> list[Finding]:
-    """A warning, unless the Slurm job of this number has these nodes to itself."""
+    """Return a warning unless the Slurm job `number` has exclusive use of these nodes."""
     try:
         evidence, fix = "; ".join(_gaps(number, nodes)), _FIX
     except client.SlurmRefusedError as error:

@@ -1,1 +1,4 @@
-"""How owners share a node: the agent's sockets and calls, and memory (docs/internals/shares.md)."""
+"""Fair shares of a node for each owner: the agent's connections and calls, running jobs, and takes' memory.
+
+`slots` has the counters that `connections` and `calls` use. See docs/internals/shares.md.
+"""

@@ -14,11 +14,13 @@ from cw_snapshot.coordinator.shares.slots import SlotCounter, SlotLimit
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}
 _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
-"""Calls, and topics of `Ask`. They are short, and a node that refused them would seem to be dead."""
+"""The calls and `Ask` topics that are never limited. They are short, and a node that refused them would seem
+dead.
+"""
 
 
 class CallLimiter:
-    """The calls under way in one agent. Thread-safe."""
+    """Limits how many calls of each owner an agent serves at once. Thread-safe."""
 
     def __init__(self) -> None:
         self._slots, self._lock = SlotCounter(), threading.Lock()

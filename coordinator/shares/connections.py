@@ -35,14 +35,14 @@ _MESSAGE = 4096
 
 @dataclass(frozen=True, slots=True)
 class SocketLimits:
-    """The limits of one socket."""
+    """The limits on the connections to one of the agent's unix sockets."""
 
     kinds: Mapping[str, SlotLimit]
     refusal: Callable[[LimitError], Sequence[bytes]]
-    """The packets that tell a client of a limit, whatever it has asked."""
+    """Builds the packets that tell a client that it has hit a limit, whatever its request was."""
     rate: RateLimiter | None = None
     container: SlotLimit | None = None
-    """For all connections of one container."""
+    """The limit on all connections of one container together."""
 
 
 def request_timeout_error() -> LimitError:
@@ -51,10 +51,13 @@ def request_timeout_error() -> LimitError:
 
 
 def claim_slot(kind: str, owner: str | None = None) -> None:
-    """In a connection's process, once: take a slot of a kind, until the process that the agent started ends.
+    """Claim a slot of the request's kind from the agent. Call it once, in the process that serves a
+    connection.
+
+    The slot is held until the process that the agent started ends.
 
     :param owner: whose slot; None for the caller's.
-    :raises LimitError: there is none.
+    :raises LimitError: no slot is free.
     """
     if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
         return
@@ -65,8 +68,11 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
 
 
 def caller_of(pid: int, uid: int) -> str:
-    """Who is counted for a connection whose request is unread. Nobody may be able to pose as many: a user
-    namespace gives one user thousands of uids (subuid(5)), and a delegated cgroup any number of cgroups."""
+    """Return the key under which a connection is counted before its request has been read.
+
+    One user must not be able to pose as many: a user namespace gives a user thousands of uids (subuid(5)),
+    and a delegated cgroup any number of cgroups.
+    """
     if not pid:
         return "out of sight"
     if (maker := creator_of(pid)) is not None:
@@ -84,11 +90,11 @@ class _ClientConnection:
     client: socket.socket
     caller: str
     held: list[tuple[SlotLimit, str]] = field(default_factory=list)
-    """The last one is that of its stage."""
+    """The slots that the connection holds. The last is that of its current stage."""
 
 
 class ConnectionServer:
-    """Serves one listening socket.
+    """Accepts connections on one unix socket and starts a process for each, within the limits.
 
     :param command: runs for each connection, with its descriptor as a last argument.
     :param identify: the pid, uid and gid of a connection's other end.
@@ -105,11 +111,11 @@ class ConnectionServer:
         self._limits, self._identify = limits, identify
         self._slots, self._events = SlotCounter(), selectors.DefaultSelector()
         self._silent: dict[_ClientConnection, float] = {}
-        """Each with its deadline; the earliest first."""
+        """The connections that have sent nothing yet, each with its deadline; the earliest first."""
         self._ready: list[_ClientConnection] = []
 
     def serve(self, listener: socket.socket) -> None:
-        """Never returns. The processes are children of the calling thread."""
+        """Serve connections for ever. Their processes are children of the calling thread."""
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:
             deadline = next(iter(self._silent.values()), None)

@@ -1,7 +1,7 @@
 """One memory budget for the buffers of all takes on a machine, which are separate processes.
 
-Each take keeps a locked file in the home of the work folders, with its owner and the bytes that it claims.
-The lock dies with the take. There is no common lock, so a take that hangs holds up no other.
+Each take keeps a locked file beside the work folders in /dev/shm, with its owner and the bytes that it
+claims. The lock dies with the take. There is no common lock, so a take that hangs holds up no other.
 """
 
 from __future__ import annotations
@@ -17,22 +17,28 @@ from pathlib import Path
 
 _PREFIX = "memory."
 _NUMBER = 8
-"""A file begins with the claim in so many bytes. Owner and budgets follow as JSON, and never change."""
+"""The length in bytes of the claim at the start of a file. Owner and budgets follow as JSON, and never
+change.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryClaim:
-    """What another take may be using."""
+    """The buffer memory that another take has claimed."""
 
     owner: str
     budgets: Mapping[str, int]
-    """As it found them at its start, for each place that it runs in: its memory groups, and the machine."""
+    """The budgets in bytes that the take found at its start: one for each of its memory cgroups and the
+    machine.
+    """
     size: int
 
 
 def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryClaim]) -> int:
-    """Bytes for one take. A budget is split evenly among owners, and an owner's part among their takes. What
-    others still claim beyond their part comes later.
+    """Return how many bytes of buffers one take may use.
+
+    A budget is split evenly among owners, and an owner's part among their takes. Memory that others still
+    claim beyond their part is granted only once they release it.
     """
 
     def within(place: str) -> int:
@@ -46,10 +52,10 @@ def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryCla
 
 
 class MemoryShare:
-    """One take's claim, until :meth:`close` or the end of its process.
+    """One take's claim on the memory budget, held until :meth:`close` or the end of its process.
 
-    :param folder: only we can write it.
-    :raises OSError: it is full.
+    :param folder: holds the claim files; only we may be able to write it.
+    :raises OSError: the folder's file system is full.
     """
 
     def __init__(self, folder: Path, owner: str, budgets: Mapping[str, int]) -> None:
@@ -66,9 +72,9 @@ class MemoryShare:
             raise
 
     def renew(self, held: int) -> int:
-        """Returns the bytes that the take may use from now on. Never waits.
+        """Update the claim, and return the bytes that the take may use from now on. Never waits.
 
-        :param held: the most that it can hold until it has been told that.
+        :param held: the most that the take can be using until it applies the new limit.
         """
         allowed = self._allowance()
         if allowed > self._claimed:  # claim, then look again: of two that grow at once, one sees the other

@@ -9,10 +9,11 @@ from cw_snapshot.errors import LimitError
 
 
 def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
-    """Before a start or restore. Those that begin at the same moment don't count each other. Root has no
-    limit, and pods have their cluster's.
+    """Check, before a start or restore, that the owner may run one more job on this node.
 
-    :param job: its id, if other trees of it may run here already.
+    Jobs that start at the same moment don't count each other. Root has no limit, and Kubernetes limits pods.
+
+    :param job: the new job's id, if other trees of it may run here already.
     :raises LimitError: the owner has `user_jobs` jobs.
     """
     if owner == ROOT or not owner.startswith("uid:"):

@@ -12,17 +12,17 @@ _MINUTE = 60.0
 
 @dataclass(frozen=True, slots=True)
 class SlotLimit:
-    """How many of one kind may be held at once. An owner who holds none always gets one."""
+    """How many slots of one kind may be held at once. An owner who holds none always gets one."""
 
     name: str
     each: int
     total: int | None = None
-    """Of all owners together."""
+    """The limit for all owners together; None for none."""
     fix: str = "try again when one of them has ended."
 
 
 class SlotCounter:
-    """What is held. Not thread-safe."""
+    """Counts the slots that each owner holds. Not thread-safe."""
 
     def __init__(self) -> None:
         self._held: Counter[tuple[SlotLimit, str]] = Counter()
@@ -33,7 +33,10 @@ class SlotCounter:
         return not held or (held < limit.each and (limit.total is None or self._totals[limit] < limit.total))
 
     def acquire(self, limit: SlotLimit, owner: str) -> None:
-        """:raises LimitError: there is no room."""
+        """Give the owner one more slot.
+
+        :raises LimitError: the owner's limit or the total limit is reached.
+        """
         if not self.has_room(limit, owner):
             if (held := self._held[limit, owner]) >= limit.each:
                 raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix)
@@ -55,10 +58,13 @@ class RateLimiter:
     def __init__(self, name: str, per_minute: int) -> None:
         self._name, self._per_minute = name, per_minute
         self._buckets: dict[str, tuple[float, float]] = {}
-        """Tokens, and when they were counted; the oldest first."""
+        """Each owner's tokens, and when they were counted; the oldest first."""
 
     def count(self, owner: str, now: float) -> None:
-        """:raises LimitError: the owner asks too often. That request does not count."""
+        """Count one request of an owner.
+
+        :raises LimitError: the owner asks too often. That request does not count.
+        """
         while self._buckets and self._buckets[oldest := next(iter(self._buckets))][1] < now - _MINUTE:
             del self._buckets[oldest]  # it is full again
         tokens, then = self._buckets.pop(owner, (self._per_minute, now))

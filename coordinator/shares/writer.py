@@ -14,7 +14,9 @@ RENEW_SECONDS = 0.2
 
 
 class MemorySharingWriter(TreeWriter):
-    """Call :meth:`share` before the first stream."""
+    """A `TreeWriter` that keeps its buffers within its memory share. Call :meth:`share` before the first
+    stream.
+    """
 
     _sharing: threading.Thread | None = None
 

@@ -1,4 +1,4 @@
-"""Which job a container may ask for: one in its life, and none of another owner."""
+"""The checks on a standby's request: a container gets one job in its life, and never another owner's."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 
 class ContainerJobIdTakenError(CwError):
-    """The job id {job} belongs to another owner than this container's, {owner}.
+    """The job id {job} is in use by another owner; this container belongs to {owner}.
 
     Fix: choose another --job-id.
     """
@@ -59,11 +59,11 @@ class ContainerUnprotectableError(CwError):
 
 
 def admit(caller: StandbyClient) -> None:
-    """Check a standby against what its node knows.
+    """Check that this node may start or restore the job that a standby asks for.
 
-    :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: not served.
-    :raises NameNotYoursError: the same, because of its job's id.
-    :raises StartRefusedError: the same, because of the setting `strict_start`.
+    :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: refused.
+    :raises NameNotYoursError: the job's id lacks its owner's prefix.
+    :raises StartRefusedError: there are findings, and `strict_start` is set.
     """
     job, owner = caller.job, caller.container.owner
     if (bound := caller.standbys.bind(caller.container.init, job)) != job:
@@ -90,13 +90,13 @@ def admit(caller: StandbyClient) -> None:
 
 
 def findings_of(caller: StandbyClient, everybody: Sequence[Standby]) -> list[Finding]:
-    """The findings about a start of the whole job from the beginning."""
+    """Return the preflight findings of all the job's containers, for a start from the beginning."""
     places = ((one.findings, "" if caller.alone else f"container {one.tree}") for one in everybody)
     return [finding for kept, place in places for finding in start_findings.from_record(kept, place)]
 
 
 def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
-    """Keep a stranger from beginning a history under a used id. The restore checks the owner again.
+    """Refuse a job id under which only other owners have snapshots. The restore checks the owner again.
 
     :raises JobIdTakenError: the id's snapshots are all other owners', and it is not named for this one.
     """

@@ -23,7 +23,9 @@ from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedE
 
 
 def _serve(caller: StandbyClient) -> None:
-    """Imports only what the request needs: the container can't exit before `ended` is answered."""
+    """Dispatch a request. Handlers are imported lazily, since the container can't exit before `ended` is
+    answered.
+    """
     try:
         claim_slot(caller.request.kind, caller.container.owner)
     except LimitError as error:

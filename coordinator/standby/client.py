@@ -27,13 +27,16 @@ from cw_snapshot.snapshot.kernel import procfs
 
 
 def send(connection: socket.socket, message: str) -> None:
-    """A standby that is gone or does not read must not hold anything up."""
+    """Send a message to a standby. Errors are ignored: one that is gone or not reading must not block us."""
     with suppress(OSError):
         connection.send(message.encode(errors="replace")[:MAX_MESSAGE_BYTES])
 
 
 class StandbyClient:
-    """:raises CwError: it is in no container, or its request is not valid."""
+    """A connected cw-standby: its container, its request and the records of its job.
+
+    :raises CwError: the process is in no container, or its request is not valid.
+    """
 
     def __init__(self, connection: socket.socket, settings: Settings, node: str) -> None:
         self.connection, self.node = connection, node
@@ -53,7 +56,7 @@ class StandbyClient:
         self.records, self.standbys = JobRecords(settings.state_dir), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
-        """Has the record of its tree."""
+        """The job store that has the record of this standby's tree."""
 
     def log(self, text: str) -> None:
         """Write to the container's log."""
@@ -71,18 +74,20 @@ class StandbyClient:
 
     @cached_property
     def findings(self) -> list[dict[str, Any]]:
-        """About a start from the beginning in this container, as a record keeps them."""
+        """Return the preflight findings for a fresh start in this container, in the form that
+        records store.
+        """
         gpu, environment = self.request.gpu, self.environment
         added = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
         found = start_checks.in_container(self.peer.pid, self.settings, environment | added, gpu=gpu)
         return to_record(self.job, found, strict=False)
 
     def own_tree(self) -> JobView | None:
-        """The tree that this very process started or received."""
+        """Return the tree that this standby process started or had restored, or None if it has none."""
         view = self.store.find(self.job) if self.store.knows(self.job) else None
         ours = view and (view.record.standby, view.record.boot) == (self.key, procfs.boot_id())
         return view if ours else None
 
     def is_busy(self) -> bool:
-        """Whether a take or restore is at work on its tree."""
+        """Return whether a take or restore is working on this standby's tree."""
         return lock_is_held(self.store.lock_path(self.job)) is True

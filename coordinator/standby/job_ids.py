@@ -12,7 +12,10 @@ from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 
 
 def may_claim(container: Container, job: str) -> bool:
-    """A user's sandbox has the rule of a user's `run`. Root has started the other containers."""
+    """Return whether a container may claim an unused job id.
+
+    A user's sandbox follows the same rule as a user's `run`. All other containers were started by root.
+    """
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True
     if container.runtime != SANDBOX:
@@ -24,8 +27,11 @@ def may_claim(container: Container, job: str) -> bool:
 
 
 def slurm_job_of(pid: int) -> str | None:
-    """The number of the Slurm job that a process runs in. Its variables are the user's word, so this reads
-    the title of root's slurmstepd above it: `slurmstepd: [JOB.STEP]`."""
+    """Return the id of the Slurm job that a process runs in, or None.
+
+    A user can forge the environment, so this reads the title of root's slurmstepd above the process:
+    `slurmstepd: [JOB.STEP]`.
+    """
     for above in procfs.ancestors(pid):
         with suppress(OSError, procfs.ProcessGoneError):
             # Debian's is slurmstepd-wlm.

@@ -1,6 +1,6 @@
-"""A standby's first request: restore its job, or let it start.
+"""Handles a standby's `begin` request: restore its job, or let it start from the beginning.
 
-The standby of tree 0 decides for all. The others wait until their tree arrives, or its answer does.
+The standby of tree 0 decides for all. Each other one waits until its tree is restored or it is told to start.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ class ContainerTaintedError(CwError):
 
 
 def handle_begin(caller: StandbyClient) -> None:
-    """Returns when the job runs.
+    """Restore or start the standby's job, and return once it runs.
 
-    :raises CwError: why it does not.
+    :raises CwError: the job could be neither restored nor started.
     """
     admit(caller)
     threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
@@ -66,7 +66,7 @@ def handle_begin(caller: StandbyClient) -> None:
 
 
 def _interrupt_on_hangup(caller: StandbyClient) -> None:
-    """Interrupt our work if the standby hangs up before it has a job."""
+    """Send this process SIGTERM when the standby hangs up, to interrupt a restore that nobody waits for."""
     watch = select.poll()
     watch.register(caller.connection, select.POLLRDHUP)
     watch.poll()
@@ -114,7 +114,7 @@ def _coordinate(caller: StandbyClient, deadline: float) -> None:
 
 
 def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
-    """The job's standbys, and the nodes that count as dead."""
+    """Return the job's standbys, and the nodes that count as dead."""
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)
     if caller.settings.cluster is not None:
@@ -180,7 +180,7 @@ def _resume_or_start(caller: StandbyClient, everybody: Sequence[Standby], silent
 
 
 def _start(caller: StandbyClient, why: str, least: int, *, early: bool) -> None:
-    """Have the standby fork the command, record it, and only then let it run."""
+    """Have the standby fork the job's command, record the job, and only then let it run."""
     job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
@@ -220,7 +220,7 @@ def _warn(caller: StandbyClient, findings: Sequence[dict[str, Any]]) -> None:
 
 
 def _variables(caller: StandbyClient, *, early: bool) -> dict[str, str]:
-    """The job's environment, with what its snapshots need.
+    """Return the job's environment, with the variables added that takes need.
 
     :param early: as :attr:`Standby.connects_early`, for all trees.
     """

@@ -1,4 +1,4 @@
-"""The end of a standby's job."""
+"""Handles a standby's `ended` request, which it sends when its job has exited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A standby's notice: take its job and end it, within the grace period."""
+"""Handles a standby's `notice` request: take its job and stop it within the grace period."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _PASS_AGAIN = timedelta(seconds=2)
 
 
 def handle_notice(caller: StandbyClient) -> None:
-    """Returns when the job has ended, or can't be saved. Unless it hears `done`, the standby asks again."""
+    """Take and stop the job. Return when it has ended or can't be saved.
+
+    The standby repeats its request until it receives `done`.
+    """
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
         if caller.request.tree == 0:
@@ -57,7 +60,9 @@ def _take(caller: StandbyClient) -> None:
 
 
 def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
-    """All containers may get their notice at once, so only one leads the take."""
+    """Forward the notice to tree 0 and wait for its take. All containers may get a notice, but only one
+    takes.
+    """
     deadline, passed = time.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
     while _runs(caller):
         # A signal must not end a tree whose take is under way.
@@ -70,7 +75,9 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
 
 
 def _forward_notice(caller: StandbyClient, *, first: bool) -> bool:
-    """Whether the standby of tree 0 has the notice now. Its agent may be restarting."""
+    """Try to forward the notice to the standby of tree 0, and return whether that worked. Its agent may be
+    down.
+    """
     from cw_snapshot.coordinator.standby.peers import forward_notice  # gRPC is slow to import
 
     try:

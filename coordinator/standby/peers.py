@@ -1,4 +1,4 @@
-"""The other nodes of a standby's job."""
+"""Communication with the agents of the other nodes of a standby's job."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 
 
 def _cluster(caller: StandbyClient) -> Cluster:
-    """Read anew each time: nodes come and go while containers wait."""
+    """Load the cluster file. It is read each time, because nodes come and go while containers wait."""
     assert caller.settings.cluster is not None
     return Cluster.load(caller.settings.cluster)
 
@@ -35,7 +35,7 @@ def _responding(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wi
 
 
 def find_remote_standbys(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
-    """The job's standbys on other nodes, and the nodes that count as dead.
+    """Return the job's standbys on other nodes, and the nodes that count as dead.
 
     :raises ClusterJobRunsError, NodesMayRunJobError: it still runs somewhere, or may.
     """
@@ -60,7 +60,7 @@ def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:
 
 
 def _hosts(caller: StandbyClient) -> set[str]:
-    """Where the job ran, by our record and by its newest snapshot."""
+    """Return the nodes that the job ran on, according to our record and its newest snapshot."""
     known, repository = caller.records.cluster.find(caller.job), open_repository(caller.settings)
     hosts = set(known.may_run_on if known else ())
     for ref in repository.list_snapshots(caller.job)[-1:]:
@@ -76,7 +76,9 @@ def send_decision(caller: StandbyClient, others: Sequence[Standby], word: Mappin
 
 
 def forward_notice(caller: StandbyClient) -> bool:
-    """Give the notice to the standby of tree 0; false if no node that answers has that tree."""
+    """Forward a preemption notice to the standby of tree 0. Return False if no reachable node has
+    that tree.
+    """
     cluster = _cluster(caller)
 
     def leading(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Whether the containers of a job are complete. Pure.
+"""Decides whether all containers of a job have arrived. Pure.
 
 Invariant: of two standbys that ask for tree 0 at once, at most one goes on. Each is announced before it
 looks, so at least one sees the other, and whoever sees a rival steps back.
@@ -27,10 +27,10 @@ class ContainersIncompleteError(CwError):
 
 
 def gather(lead: Standby, waiting: Iterable[Standby]) -> list[Standby]:
-    """One standby for each tree, in order. Those of other owners don't count.
+    """Return one standby for each tree, in order. Standbys of other owners are ignored.
 
-    :param waiting: all that are announced, with `lead`.
-    :raises ContainersIncompleteError: one is missing, double, or counts differently.
+    :param waiting: all announced standbys, including `lead`, which is that of tree 0.
+    :raises ContainersIncompleteError: a tree has no standby or several, or --nnodes differs.
     """
     found, wrong = defaultdict[int, list[Standby]](list), []
     for one in waiting:

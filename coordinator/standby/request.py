@@ -1,4 +1,4 @@
-"""What a cw-standby asks. Pure; the container controls every byte of it."""
+"""Parses the request of a cw-standby. Pure. The container controls every byte, so nothing is trusted."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ _POLICIES = ("rewind", "keep", "refuse")
 
 @dataclass(frozen=True, slots=True)
 class StandbyRequest:
-    """A request, with the options of `cw-standby --help`."""
+    """A standby's request, with the options that `cw-standby --help` describes."""
 
     kind: str
     number: int
-    """For `begin` the descriptor of the tether; for `notice` the seconds since it came; for `ended` the
-    job's status as of wait(2)."""
+    """For `begin`, the descriptor of the socket that links the standby to a restored job's cw-init. For
+    `notice`, the seconds since the signal. For `ended`, the job's wait(2) status.
+    """
     job: str
     tree: int
     trees: int
@@ -38,15 +39,15 @@ class StandbyRequest:
     wait: timedelta
     gpu: bool
     folder: Path
-    """Where the container sees cw-standby."""
+    """The folder in which the container sees cw-standby."""
     command: list[str]
 
 
 def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
-    """Unknown fields are ignored.
+    """Parse a standby's request. Unknown fields are ignored.
 
-    :param environment: the standby's.
-    :raises UsageError, BadIdentityError: it is not valid.
+    :param environment: the standby's environment.
+    :raises UsageError, InvalidNameError: it is not valid.
     """
     first, *rest = message.decode(errors="replace").split("\0")
     if not (head := _HEAD.fullmatch(first)):

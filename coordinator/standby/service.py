@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"
-"""Tells an attendant the name of its agent's node."""
+"""The environment variable that tells an attendant the name of its agent's node."""
 CONTAINER = SlotLimit("connections of a container", 8)
 _KINDS = {"begin": "starting containers", "notice": "notices", "ended": "ending containers"}
 LIMITS = SocketLimits(
@@ -30,7 +30,7 @@ LIMITS = SocketLimits(
 
 
 def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
-    """Fill the folder, and serve its socket until this process exits.
+    """Install cw-standby and our libraries in the folder, and serve its socket until this process exits.
 
     :raises CwError: no repository is named, or the folder can't be used.
     """
@@ -43,7 +43,8 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
 
 
 def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
-    """Where a standby's job finds the current build of our libraries, which stays while the standby lives.
+    """Return the container's path to the current build of our libraries, and keep that build for this
+    standby.
 
     :param folder: where its container has the standby folder.
     """
@@ -53,7 +54,9 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
 
 
 def _install(source: Path, target: Path) -> None:
-    """Running standbys have it mapped: leave an equal one alone, and never write into one."""
+    """Install a file by renaming, unless the target is equal already. Running standbys have the target
+    mapped.
+    """
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return
     new = target.with_name(f".{target.name}.new")

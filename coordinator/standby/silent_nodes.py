@@ -10,10 +10,12 @@ from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 
 @dataclass(slots=True)
 class SilentNodes:
-    """The scheduler has started the job again, which stands for the death of a node that shows no sign of
-    life. It does not outweigh one.
+    """Tracks how long unreachable nodes have shown no sign of life.
 
-    :param patience: for how many seconds a node must show none.
+    That the scheduler has restarted the job counts as proof that such a node is dead, but not against a node
+    that shows a sign of life.
+
+    :param patience: for how many seconds a node must show no sign of life.
     """
 
     patience: float
@@ -22,9 +24,9 @@ class SilentNodes:
     def reasons_to_wait(
         self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float
     ) -> list[str]:
-        """Why to wait, for each node that may run the job.
+        """Return a reason to wait for each node that may still run the job.
 
-        :param signs: of all nodes that don't answer and are not known to be off.
+        :param signs: the probe results of all nodes that don't answer and are not known to be off.
         :param hosts: where the job is known to have run. Any other node without an agent is given time to
             restart it, and no more: it must not hold up all jobs of the cluster.
         """

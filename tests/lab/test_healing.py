@@ -130,14 +130,14 @@ def test_a_nic_flaps(cluster: Cluster, runner: Runner, undisturbed: Losses) -> N
     runner.says("examining its nodes for nic\n")
     flap(cluster, "n3")  # otherwise the first spare
     flap(cluster, "n2")
-    runner.says("moving n2 -> n4: n2 (nic): eth1 lost its carrier 3 times")
+    runner.says("migrating n2 -> n4: n2 (nic): eth1 lost its carrier 3 times")
     runner.stop()  # lets the move finish
     runner.says("moved n2 -> n4")
     flap(cluster, "n4")
     runner.start(rules, f"hooks: {{on_error: ['cat > {events}']}}")
     runner.says("out-of-moves", events)
     assert "n4 (nic)" in json.loads(events.read_text())["evidence"][0]
-    assert "0 of 1 moves left" in cluster.engine.ok("policy", "explain", runner.file).out
+    assert "0 of 1 migrations left" in cluster.engine.ok("policy", "explain", runner.file).out
     assert runner.nodes == ["n1", "n4"]
     assert cluster.finish() == undisturbed
 
@@ -227,7 +227,7 @@ def test_xids(engine: Engine, make_lab: MakeLab, tmp_path: Path, monkeypatch: py
         runner.says("Xid 63")
         runner.says("-> n3, paused")
         (tmp_path / "xid").write_text("79")
-        runner.says("not moved (gpu-failed)")
+        runner.says("not migrated (gpu-failed)")
         runner.says('sick_node{fatal="true"', runner.metrics)
     finally:
         runner.stop()
@@ -253,7 +253,7 @@ def test_a_rank_that_is_slow_everywhere_moves_once(engine: Engine, make_lab: Mak
     try:
         runner.start("migrate: {on: [slow], every: 2s, slow_for: 0, cool_down: 0}")
         runner.says("n2 -> n3, paused")
-        runner.says("not moved (slow-again)")
+        runner.says("not migrated (slow-again)")
         runner.says('kind="node",link="",node="n3"', runner.metrics)
     finally:
         runner.stop()
@@ -265,7 +265,7 @@ def test_no_take_gets_ahead_of_a_move(cluster: Cluster, runner: Runner) -> None:
     with cluster.engine.store.cluster.lock("train"):
         cluster.lab.drain("n2")
         runner.start("migrate: {on: [drain], every: 5m}", f"hooks: {{before: ['echo >> {takes}']}}")
-        runner.says("the move waits")
+        runner.says("the migration waits")
         runner.file.write_text(runner.file.read_text().replace("every: 1d", "every: 1s"))
         runner.says('"every": 1.0', cluster.engine.state / "policy/jobs/train.json")
         time.sleep(3)

@@ -111,7 +111,7 @@ class _Section(BaseModel):
 
 
 class StoreConfig(_Section):
-    """Where snapshots go. Keys and passphrases come from settings, never from here."""
+    """The repository that snapshots go to. Keys and passphrases come from settings, never from here."""
 
     url: str
 
@@ -154,7 +154,7 @@ class OptimalInterval(_Section):
 
 
 class ScheduleConfig(_Section):
-    """When to run. Give exactly one of `every`, `cron` and `optimal`."""
+    """When a job is taken. Give exactly one of `every`, `cron` and `optimal`."""
 
     every: Interval | None = None
     cron: str | None = None
@@ -187,7 +187,7 @@ class RetentionConfig(_Section):
 
 
 class VerifyConfig(_Section):
-    """Reading snapshots back."""
+    """Periodic verification: reading the newest snapshot back from the store."""
 
     every: Interval
     sample: Annotated[float, BeforeValidator(_share), WithJsonSchema({"type": ["string", "number"]})] = 1.0
@@ -195,17 +195,17 @@ class VerifyConfig(_Section):
 
 
 class DrillConfig(_Section):
-    """Restoring snapshots in isolation."""
+    """Periodic drills: restoring the newest snapshot in isolation to see that the job runs."""
 
     every: Interval
     run_for: Duration = timedelta(seconds=10)
 
 
 class HooksConfig(_Section):
-    """Commands that get a JSON document on stdin."""
+    """Commands that run before and after a take, or on an error. Each gets a JSON document on stdin."""
 
     before: list[HookCommand] = Field(default_factory=list)
-    """If one fails, the take does not run."""
+    """Commands to run before a take. If one fails, the take does not run."""
     after: list[HookCommand] = Field(default_factory=list)
     on_error: list[HookCommand] = Field(default_factory=list)
     deadline: Interval = timedelta(seconds=30)
@@ -227,19 +227,21 @@ class RecoverConfig(_Section):
     reset_after: Interval = timedelta(minutes=10)
     """A job that stays up this long gets all its tries back."""
     lease: Annotated[timedelta, BeforeValidator(_lease), _duration_schema("30s")] | None = None
-    """Without one, only the scheduler can prove that a silent node is dead."""
+    """The term of the job's lease. Without a lease, only the scheduler can prove that an unreachable node is
+    dead.
+    """
     files: Literal["refuse", "rewind", "keep"] | None = None
-    """As `recover --files`."""
+    """What to do about files that have changed since the snapshot, as with `recover --files`."""
     failed_gpus: bool = False
     """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`."""
 
 
 class MigrateConfig(_Section):
-    """When a job leaves a node. docs/guides/failures.md explains the signs."""
+    """When a job is migrated away from a node. docs/sick-nodes.md explains the health signals."""
 
     on: list[HealthSignal] = Field(min_length=1)
     per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
-    """The most attempts in any hour; 0 only reports."""
+    """The most migration attempts in any hour. With 0, unhealthy nodes are only reported."""
     cool_down: Duration = timedelta(minutes=10)
     drain_source: bool = False
     every: Interval = timedelta(seconds=10)
@@ -250,10 +252,10 @@ class MigrateConfig(_Section):
     nic_errors: Threshold = 1000
     gpu_ecc_errors: Threshold = 1000
     gpu_temperature: Threshold | None = None
-    """°C; by default, where the GPU throttles itself."""
+    """The temperature limit in °C. By default, the temperature at which the GPU throttles itself."""
     slow_for: Duration = timedelta(minutes=2)
     command: HookCommand | None = None
-    """Prints `NODE REASON` for each sick node."""
+    """A health check that prints `NODE REASON` for each unhealthy node."""
 
     @model_validator(mode="after")
     def _consistent(self) -> MigrateConfig:
@@ -292,11 +294,13 @@ class PolicyOptions(_Section):
     recover: RecoverConfig | None = None
     migrate: MigrateConfig | None = None
     spares: list[Annotated[str, Field(pattern=r"^[^\s,]+$")]] | None = None
-    """The only nodes that recoveries and moves may go to. By default, the scheduler chooses."""
+    """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""
 
 
 class JobPolicy(PolicyOptions):
-    """How some jobs are protected. A job belongs to the first policy that selects it."""
+    """One policy: which jobs it selects and how they are protected. A job gets the first policy that selects
+    it.
+    """
 
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     selector: JobSelector
@@ -310,6 +314,6 @@ class PolicyDocument(_Section):
     parallel: Annotated[int, Field(ge=1, le=1000)] = 4
     """The maximum number of concurrent takes."""
     prune: bool = True
-    """Once a day, free what no snapshot needs any more, if a policy has retention."""
+    """Whether to prune the repository once a day. That happens only if some policy has retention."""
     defaults: PolicyOptions = Field(default_factory=PolicyOptions)
     policies: list[JobPolicy] = Field(min_length=1)

@@ -65,7 +65,10 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
 
 
 def parse_policy(text: str, path: Path) -> PolicyDocument:
-    """:raises PolicyFileError: lists all errors."""
+    """Parse and check the text of a policy file.
+
+    :raises PolicyFileError: lists all errors.
+    """
     try:
         root, data = read_yaml(text)
     except YamlError as error:
@@ -140,7 +143,7 @@ def _message(text: str, kind: str, place: KeyPath) -> str:
 
 @cache
 def _field_names() -> set[str]:
-    """All field names of a policy file, at any depth."""
+    """Return all field names of a policy file, at any depth."""
     schema = PolicyDocument.model_json_schema()
     return {word for part in (schema, *schema["$defs"].values()) for word in part.get("properties", ())}
 
@@ -159,8 +162,11 @@ def _format_error(path: Path, line: int | None, place: KeyPath, what: str) -> st
 
 
 def _locate(root: yaml.Node | None, place: KeyPath) -> tuple[int, list[int | str]]:
-    """The line of a field, or of its parent if it is missing, and the part of its path that a reader would
-    recognise. pydantic's path also names the alternatives it tried."""
+    """Return the line of a field, or of its parent if it is missing, and the field's path as the file spells
+    it.
+
+    pydantic's own path also names the alternatives that it tried.
+    """
     if root is None:
         return 1, [*place]
     node, line, known = root, root.start_mark.line + 1, list[int | str]()

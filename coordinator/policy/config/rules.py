@@ -33,32 +33,36 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 T = TypeVar("T")
 
 _TIMEOUT = timedelta(hours=6)
-"""Generous: a large first snapshot over a slow link takes hours and must not keep restarting."""
+"""The default time limit of a take. A large first snapshot over a slow link takes hours and must
+not restart.
+"""
 _GRACE = timedelta(minutes=5)
 
 
 @dataclass(frozen=True, slots=True)
 class RunningJob:
-    """A running job."""
+    """A running job, with what a policy needs to select and schedule it."""
 
     id: str
     incarnation: int
     begun: float
-    """Ticks."""
+    """When the job started, on the monotonic clock."""
     labels: Mapping[str, str] = field(default_factory=dict)
     nodes: int = 1
     limit: float | None = None
-    """When its allocation ends, on the wall clock."""
+    """When the job's allocation ends, on the wall clock."""
     namespace: str = ""
-    """Of its pods; empty outside Kubernetes."""
+    """The Kubernetes namespace of the job's pods; empty outside Kubernetes."""
     hosts: tuple[str, ...] = ()
     """The nodes of a job of several trees."""
     pod: PodInfo | None = None
-    """Its first pod, once the API server has described it."""
+    """The job's first pod, once the API server has described it."""
     notices: frozenset[str] = frozenset()
     """The triggers whose condition holds now."""
     from_caches: bool = False
-    """It was restored from a snapshot that is not durable, so its start is no safe point."""
+    """Whether the job was restored from a snapshot that is not durable, so that its start is not a safe
+    point.
+    """
     owner: str = ""
 
 
@@ -69,7 +73,7 @@ class JobRules:
     policy: str
     schedule: ScheduleConfig | None
     before_limit: float | None
-    """Seconds."""
+    """How many seconds before its time limit the job is taken; None without that trigger."""
     on_notice: bool
     grace: timedelta
     stop: bool
@@ -78,11 +82,11 @@ class JobRules:
     timeout: timedelta
     max_pause: timedelta | None
     carry_size: int | None
-    """For both, None uses the settings."""
+    """Overrides the setting `carry_size`, as `max_pause` overrides its setting. None keeps the setting."""
     gpu: bool
     retention: RetentionConfig | None
     zone: str
-    """The time zone in which its days start."""
+    """The time zone in which the days of the retention rules start."""
     verify: VerifyConfig | None
     drill: DrillConfig | None
     hooks: HooksConfig
@@ -90,7 +94,7 @@ class JobRules:
     paused: bool
     pod_triggers: frozenset[str] = frozenset()
     recover: RecoverConfig | None = None
-    """None unless `on_node_loss` is `recover`."""
+    """The recovery rules; None unless `on_node_loss` is `recover`."""
     migrate: MigrateConfig | None = None
     spares: tuple[str, ...] = ()
 
@@ -108,7 +112,7 @@ class TakeTimes:
 
 
 def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
-    """The rules of each policy, in the order of the file."""
+    """Return the rules of each policy, in the order of the file."""
     return {policy.name: _rules(policy.name, policy, document.defaults) for policy in document.policies}
 
 
@@ -149,7 +153,7 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
 
 
 def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolicy:
-    """The rules of a retention section; with no rules, everything stays."""
+    """Return the rules of a retention section; with no rules, everything stays."""
     if given is None:
         return RetentionPolicy()
     return RetentionPolicy(
@@ -176,7 +180,9 @@ def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
 
 
 def selects(selector: JobSelector, job: RunningJob) -> bool | None:
-    """Whether a job matches every field of a selector; None if that depends on a pod that we don't know."""
+    """Return whether a job matches every field of a selector; None if that depends on a pod that we don't
+    know.
+    """
     scheduled = {
         None: True,
         "local": not job.namespace,
@@ -196,7 +202,7 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
 
 
 def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[str, JobRules]:
-    """The rules for each selected job, from the first policy in the file that selects it.
+    """Return the rules for each selected job, from the first policy in the file that selects it.
 
     A job gets none while that is uncertain: a later policy's retention could delete its snapshots.
     """
@@ -213,7 +219,7 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
 
 
 def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:
-    """The interval that `optimal` chooses for a job; None where the policy names times."""
+    """Return the interval that `optimal` chooses for a job; None where the policy names times."""
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
     wanted = rules.schedule.optimal
@@ -228,7 +234,7 @@ def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> I
 
 
 def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTiming:
-    """When a job is taken."""
+    """Compute when a job is taken, from its rules and the times of its earlier takes."""
     if rules.paused:
         return JobTiming()
     schedule, chosen = rules.schedule, optimal_interval(rules, job, measured)
@@ -249,12 +255,14 @@ def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTimi
 
 
 def grace_of(rules: JobRules, job: RunningJob) -> float:
-    """Seconds for which a triggered take is tried again. An evicted pod's time ends with the pod."""
+    """Return for how many seconds a triggered take is retried. For an evicted pod, that is until the pod is
+    gone.
+    """
     return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
 
 
 def schedule_summary(rules: JobRules, when: JobTiming) -> dict[str, Any]:
-    """The value of `JobStats.schedule`."""
+    """Return the schedule as the status page reads it from `JobStats.schedule`."""
     if rules.paused or rules.schedule is None:
         return {}
     return {

@@ -10,9 +10,9 @@ from cw_snapshot.errors import UsageError
 
 
 def settings_of(document: PolicyDocument, settings: Settings) -> Settings:
-    """The usual settings, with the store that the policy file names.
+    """Return the settings, with the repository replaced by the one that the policy file names.
 
-    :raises UsageError: none is named anywhere.
+    :raises UsageError: neither names a repository.
     """
     if document.store is not None:
         settings = replace(settings, repository=repository_address(document.store.url))

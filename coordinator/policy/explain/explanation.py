@@ -46,23 +46,23 @@ class PlannedRun:
 
 @dataclass(slots=True)
 class PolicyExplanation:
-    """What happens to one job."""
+    """What the policy file will do with one job, for `policy explain`."""
 
     job: str
     policy: str | None
-    """None: no policy selects it."""
+    """The name of the job's policy; None if no policy selects the job."""
     paused: bool = False
     runs: list[PlannedRun] = field(default_factory=list)
     interval: IntervalChoice | None = None
-    """What `optimal` chose."""
+    """The interval that the schedule `optimal` has chosen."""
     costs: list[dict[str, float]] = field(default_factory=list)
     """Per interval in seconds: the fractions of time lost to pauses and to repeated work."""
     verdicts: list[RetentionDecision] = field(default_factory=list)
     measured: tuple[float, float] | None = None
-    """Pause and mean time between failures, in seconds, of a job with `optimal` that was taken."""
+    """The pause and the mean time between failures, in seconds, once a job with `optimal` has been taken."""
     own_checkpoints: CheckpointComparison | None = None
     notes: list[str] = field(default_factory=list)
-    """What triggers do, and what they can't."""
+    """Remarks on the job's triggers and healing, including those that can have no effect."""
     message: str = ""
     """The message of the last failure."""
 
@@ -93,9 +93,9 @@ def explain(
     now: Instant,
     charts: HealingStateStore | None = None,
 ) -> list[PolicyExplanation]:
-    """What happens to each job.
+    """Explain what the policy file will do with each job.
 
-    :param memory: the stored history of a job.
+    :param memory: loads the runner's saved state of a job.
     :param repository: None leaves retention out.
     """
     rules = assign_rules(document, jobs)
@@ -174,7 +174,7 @@ def _healing_notes(rules: JobRules, job: RunningJob, chart: HealingState, now: I
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
     if migrate := rules.migrate:
         left = migrations_left(chart, migrate, now.ticks)
-        yield f"moved on {', '.join(migrate.on)}; {left} of {migrate.per_hour} moves left in this hour"
+        yield f"migrated on {', '.join(migrate.on)}; {left} of {migrate.per_hour} migrations left this hour"
     yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
 
@@ -184,7 +184,7 @@ def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
 
 
 def next_runs(job: ScheduledJob, past: LastRun | None, now: Instant, count: int = RUNS) -> list[PlannedRun]:
-    """The next runs of a job, assuming that each succeeds instantly."""
+    """Return the next runs of a job, assuming that each succeeds instantly."""
     if past is None or past.incarnation != job.incarnation:
         past = LastRun.initial(job, now)
     runs: list[PlannedRun] = []

@@ -17,7 +17,9 @@ _HALVINGS = 60
 
 @dataclass(frozen=True, slots=True)
 class CheckpointComparison:
-    """The numbers of one job, and the checkpoint that would cost as much as its snapshots."""
+    """The cost of a job's snapshots, and the duration and size of an own checkpoint that would cost
+    as much.
+    """
 
     pause_seconds: float
     interval_seconds: float
@@ -28,13 +30,18 @@ class CheckpointComparison:
     """The share of the job's time that snapshots and failures take."""
     break_even_seconds: float
     break_even_bytes: int | None
-    """What is written in that time, at the rate at which snapshots are stored; None if that is unknown."""
+    """The bytes written in `break_even_seconds` at the rate at which snapshots are stored; None if that is
+    unknown.
+    """
 
 
 def compare_with_checkpoints(
     wanted: OptimalInterval, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
 ) -> CheckpointComparison:
-    """Times are in seconds. The checkpoints get their own best interval within the bounds of `wanted`."""
+    """Find the checkpoint duration at which a job's own checkpoints cost as much as its snapshots.
+
+    Times are in seconds. The checkpoints get their own best interval within the bounds of `wanted`.
+    """
     ours = _lost_fraction(pause, interval, durable, mtbf)
     least, most = wanted.least.total_seconds(), wanted.most.total_seconds()
     cheaper, dearer = 0.0, ours * most

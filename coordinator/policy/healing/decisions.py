@@ -1,8 +1,8 @@
-"""Whether to recover or move a job now. Pure; times are ticks.
+"""Decides whether a policy may recover or migrate a job now. Pure; times are on the monotonic clock.
 
-Invariant: the caller records an attempt, and saves the chart, before it begins. So whatever the sensors say,
-whichever attempts fail and however often the runner dies, no hour has more than `per_hour` moves of a job,
-and no more than `tries` recoveries follow each other without a healthy stretch between them.
+Invariant: the caller records an attempt, and saves the state, before it begins. So whatever the sensors say,
+whichever attempts fail and however often the runner dies, no hour has more than `per_hour` migrations of a
+job, and no more than `tries` recoveries follow each other without a healthy stretch between them.
 """
 
 from __future__ import annotations
@@ -22,36 +22,40 @@ _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
 
 @dataclass(frozen=True, slots=True)
 class HealingState:
-    """What has been done for one job. It outlives runners and incarnations."""
+    """The history of one job's automatic recoveries and migrations. It outlives runners and incarnations."""
 
     watched: int | None = None
-    """The incarnation that ran whole under `on_node_loss: recover`, and has not ended by itself."""
+    """The incarnation that was seen running on all its nodes under `on_node_loss: recover`; None once it ends
+    itself.
+    """
     watched_at: float = 0.0
     tries: int = 0
     tried_at: float = 0.0
     recovering: bool = False
-    """A try has begun, and the job has not been whole since."""
+    """Whether a recovery has begun and the job has not run on all its nodes since."""
     moves: list[float] = field(default_factory=list)
-    """The latest attempts, oldest first."""
+    """The times of the latest migration attempts, oldest first."""
     left: dict[str, float] = field(default_factory=dict)
-    """When it left each sick node."""
+    """When the job left each unhealthy node."""
     slow_trees: dict[str, float] = field(default_factory=dict)
-    """When each tree was moved for being slow."""
+    """When each tree was migrated for being slow."""
     counts: dict[str, int] = field(default_factory=dict)
-    """By `recover` or `migrate`, a colon, and the result."""
+    """The number of attempts by command and result, with keys such as `recover:ok` and `migrate:failed`."""
     redone_seconds: float = 0.0
     outage_seconds: float = 0.0
-    """Both of the last recovery."""
+    """How long the job was down in the last recovery. `redone_seconds` is the work that it lost."""
     moving: bool = False
-    """A move has begun, and the job has not been whole since: a restart may have been cut off."""
+    """Whether a migration has begun and the job has not run on all its nodes since. A restart may be
+    unfinished.
+    """
 
     @property
     def unfinished(self) -> bool:
-        """If the job is down, that may be our doing, whatever its incarnation."""
+        """Return whether a recovery or migration of ours is unfinished, and may be why the job is down."""
         return self.recovering or self.moving
 
     def shifted(self, seconds: float) -> HealingState:
-        """On the ticks of another boot."""
+        """Return the state with all times shifted, to convert them to the monotonic clock of another boot."""
         return replace(
             self,
             watched_at=self.watched_at + seconds,
@@ -67,14 +71,14 @@ class HealingState:
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """Why nothing is done."""
+    """The reason why a job is not recovered or migrated."""
 
     code: str
     message: str
 
 
 def note_all_running(chart: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
-    """Every tree runs."""
+    """Record that all trees of the job run. After `reset_after`, that gives the job its tries back."""
     tries = chart.tries if now - chart.tried_at < rules.reset_after.total_seconds() else 0
     return refresh_watch(replace(chart, watched=incarnation, recovering=False, tries=tries), now)
 
@@ -86,7 +90,7 @@ def refresh_watch(chart: HealingState, now: float) -> HealingState:
 def recovery_blocker(
     chart: HealingState, incarnation: int, rules: RecoverConfig, now: float
 ) -> Blocker | None:
-    """What forbids recovering a job that has lost nodes."""
+    """Return why a job that has lost nodes must not be recovered, or None if it may be."""
     if chart.recovering and chart.tries >= rules.tries:
         return Blocker("out-of-tries", f"it is still down after {chart.tries} tries")
     if chart.watched != incarnation and not chart.unfinished:
@@ -99,12 +103,14 @@ def recovery_blocker(
 
 
 def reserves_nodes(chart: HealingState, now: float) -> bool:
-    """Whether a recovery may still need the job's nodes, which look idle once its ranks have crashed."""
+    """Return whether a recovery may still need the job's nodes, which look idle once its ranks have
+    crashed.
+    """
     return (chart.watched is not None or chart.unfinished) and now - chart.watched_at <= HOUR + _REFRESH
 
 
 def retry_at(chart: HealingState) -> float:
-    """The earliest time for the next try."""
+    """Return the earliest time for the next try."""
     wait = min(_FIRST_RETRY * 4.0 ** min(chart.tries - 1, 8), _LAST_RETRY)
     return chart.tried_at + (wait if chart.recovering else 0.0)
 
@@ -114,7 +120,7 @@ def begin_recovery(chart: HealingState, now: float) -> HealingState:
 
 
 def quarantine(chart: HealingState, nodes: Iterable[str], now: float) -> HealingState:
-    """The job has left these nodes as sick."""
+    """Record that the job has left these unhealthy nodes, so that they are not used as spares for an hour."""
     return replace(
         chart, left={n: chart.left[n] for n in quarantined_nodes(chart, now)} | dict.fromkeys(nodes, now)
     )
@@ -127,9 +133,9 @@ def nodes_to_migrate_from(
     rules: MigrateConfig,
     now: float,
 ) -> list[str] | Blocker:
-    """The nodes to leave now.
+    """Decide which nodes the job is migrated away from now, or return why it is not migrated.
 
-    :param symptoms: of the job's nodes; at least one.
+    :param symptoms: the health issues of the job's nodes; at least one.
     :param nodes: the node of each tree.
     """
     doomed = {s.node for s in symptoms if s.fatal}
@@ -146,7 +152,7 @@ def nodes_to_migrate_from(
             "slow-again", "these ranks were slow on their last node too; look for the cause in the job"
         )
     if migrations_left(chart, rules, now) == 0:
-        return Blocker("out-of-moves", f"its budget of moves is spent (per_hour: {rules.per_hour})")
+        return Blocker("out-of-moves", f"its budget of migrations is spent (per_hour: {rules.per_hour})")
     if chart.moves and now - chart.moves[-1] < rules.cool_down.total_seconds():
         return Blocker("cool-down", f"the last attempt was less than {rules.cool_down} ago")
     return sources
@@ -164,10 +170,10 @@ def begin_migration(chart: HealingState, now: float) -> HealingState:
 def end_migration(
     chart: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
 ) -> HealingState:
-    """The cool-down begins now.
+    """Record the end of a migration attempt, which starts the cool-down.
 
-    :param left: of the nodes that the job has left; empty if the attempt failed.
-    :param nodes: the node of each tree before the move.
+    :param left: the health issues of the nodes that the job has left; empty if the attempt failed.
+    :param nodes: the node of each tree before the migration.
     """
     slow = {s.node for s in left if s.sign == "slow"}
     return replace(
@@ -180,5 +186,7 @@ def end_migration(
 
 
 def quarantined_nodes(chart: HealingState, now: float) -> set[str]:
-    """Nodes that are no spares yet: without load, a hot or slow node looks healthy."""
+    """Return the nodes that were left as unhealthy within the hour. Without load, a hot or slow node looks
+    healthy.
+    """
     return {node for node, at in chart.left.items() if now - at < HOUR}

@@ -1,7 +1,7 @@
-"""The part of the runner that recovers and moves jobs.
+"""The part of the policy runner that recovers and migrates jobs: it keeps one supervisor for each.
 
-It goes by the jobs' records and not by the runner's list, which waits for dead nodes and drops a job once its
-survivors crash. Each job has its own loops, so no take, sensor or other job delays a recovery.
+It reads the jobs' records instead of the runner's list of jobs, which waits for dead nodes and drops a job
+once its surviving ranks crash. Each job has its own loops, so no take, sensor or other job delays a recovery.
 """
 
 from __future__ import annotations
@@ -33,20 +33,22 @@ _AFTER_ERROR = timedelta(seconds=5)
 
 
 class Healer:
+    """Starts and stops a `JobSupervisor` for each job whose policy recovers or migrates it."""
+
     def __init__(self, settings: Settings, shared: HealingContext) -> None:
         self._settings, self._shared = settings, shared
         self._orders: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
-        """Jobs whose charts say that they are watched, and that have no case."""
+        """The jobs that have no supervisor although their saved state says that they are watched."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
     def set_policy(self, document: PolicyDocument, work: CommandTaskExecutor) -> None:
-        """Obey this policy file from now on."""
+        """Apply this policy file from now on."""
         self._orders = document, work
 
     def healed_at(self, job: RunningJob) -> float | None:
-        """The ticks at which this incarnation was last recovered or moved."""
+        """Return when this incarnation was recovered or migrated, on the monotonic clock, or None."""
         case = self._shared.cases.get(job.id)
         return case.healed[1] if case and case.healed and case.healed[0] == job.incarnation else None
 
@@ -58,8 +60,11 @@ class Healer:
         return bool(self._shared.cases)
 
     async def run(self, on_healed: Callable[[], None]) -> None:
-        """Run until cancelled. Recoveries and moves then finish, since a job may be stopped halfway through
-        one; a second cancellation aborts them."""
+        """Supervise jobs until cancelled.
+
+        Recoveries and migrations in progress then finish, since their job may be stopped halfway through. A
+        second cancellation aborts them.
+        """
         self._shared.on_healed = on_healed
         try:
             while True:
@@ -95,13 +100,15 @@ class Healer:
     def _supervised_states(self, jobs: Iterable[str]) -> dict[str, HealingState]:
         found, now = {}, self._shared.now()
         for job in jobs:
-            with suppress(Exception):  # a damaged chart is reported when its job is healed
+            with suppress(Exception):  # a damaged state file is reported when its job is healed
                 if (chart := self._shared.charts.load(job, now)).watched is not None or chart.unfinished:
                     found[job] = chart
         return found
 
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
-        """What happens to a job while no policy heals it is not made up for later."""
+        """Mark jobs as no longer watched, so that a failure while no policy heals them is not recovered
+        later.
+        """
         charts, now = self._shared.charts, self._shared.now()
         for job, chart in self._supervised_states(jobs).items():
             with suppress(Exception):
@@ -117,7 +124,7 @@ class Healer:
         try:
             case.chart = self._shared.charts.load(job, self._shared.now())
         except Exception as error:
-            case.log(f"its budget of moves counts as spent for an hour: {error}")
+            case.log(f"its budget of migrations counts as spent for an hour: {error}")
             case.save_state(
                 HealingState(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
             )
@@ -139,13 +146,16 @@ class Healer:
 
 
 async def _repeat(case: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
-    """:param why: for the event that says that the step fails."""
+    """Run `step` repeatedly while the job is supervised, and log its errors.
+
+    :param why: the `why` of the error event that is sent when the step fails; empty sends none.
+    """
     failed_at = case.ticks
     while case.open:
         try:
             await step()
         except Exception as error:  # not even a defect may end the watch
-            if case.ticks - failed_at > HOUR:  # news again
+            if case.ticks - failed_at > HOUR:  # report it again
                 case.reset_log_topics(repr(step))
             hold, failed_at = blocker_from_error(error), case.ticks
             new = case.log_once(repr(step), f"healing is held up ({hold.code}): {hold.message}", hold.code)

@@ -1,4 +1,6 @@
-"""What healing asks of agents and schedulers. Every call blocks, has a deadline, and may raise `CwError`."""
+"""The queries that healing sends to agents and schedulers. Each blocks, has a timeout and may raise
+`CwError`.
+"""
 
 from __future__ import annotations
 
@@ -30,36 +32,41 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 
 _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
-"""A slower answer on an open connection is reason for a closer look."""
+"""The timeout of a poll on an open connection. A slower answer triggers a full survey of the job's nodes."""
 _XID_LISTEN_MARGIN = timedelta(minutes=5)
-"""Agents listen for Xids this long after the next question is due."""
+"""How long agents keep listening for GPU errors (Xids) after the next query is due."""
 _SPARE_READINGS = 5
-"""In each window."""
+"""How often the sensors of spare nodes are read within `migrate.window`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Liveness:
-    """With no field set, the job is starting or moving, or its state is unclear."""
+    """Whether a job runs on all its nodes (`whole`), has ended, or has lost nodes.
+
+    With no field set, the job is starting or migrating, or its state is unclear.
+    """
 
     whole: bool = False
     ended: bool = False
-    """Stopped, finished, or failed while all its nodes were well."""
+    """The job was stopped, has finished, or has failed while all its nodes were healthy."""
     failed: bool = False
-    """It has ended with an error or a signal, and nobody has stopped it."""
+    """The job has ended with an error or a signal, and nobody has stopped it."""
     lost: Sequence[str] = ()
 
 
 @dataclass(slots=True)
 class HealthReport:
+    """The result of a health check of some nodes."""
+
     symptoms: list[HealthIssue] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    """Sensors that don't work."""
+    """Warnings about sensors that don't work."""
     unknown: set[str] = field(default_factory=set)
-    """Nodes that could not be examined."""
+    """The nodes whose health could not be checked."""
 
 
 class HealthChecker:
-    """For one job.
+    """Checks the liveness of one job and the health of its nodes and spares.
 
     :param read_at: when each node's sensors were last read, on the monotonic clock; shared by all jobs.
     """
@@ -71,7 +78,7 @@ class HealthChecker:
         self._clients: dict[str, AgentClient] = {}
         self._watch: tuple[object, StragglerMonitor] | None = None
         self._has_gpus = False
-        """If so, a node without a working NVML is no spare."""
+        """Whether the job's nodes have GPUs. If so, a node without a working NVML can't be a spare."""
 
     def _cluster(self) -> Cluster:
         if self._settings.cluster is None:
@@ -89,7 +96,10 @@ class HealthChecker:
         self._open.close()
 
     def liveness(self, job: ClusterJob) -> Liveness:
-        """While the job is whole, this costs one call for each tree, on connections that stay open."""
+        """Find out whether the job runs, has ended or has lost nodes.
+
+        While all its trees run, this costs one call for each, on connections that stay open.
+        """
         if self._clients.keys() == set(job.nodes) and self._poll_trees(job, _FAST_POLL_TIMEOUT).whole:
             if job.leaving:
                 self._jobs.clear_leaving(job)
@@ -106,7 +116,10 @@ class HealthChecker:
         return found
 
     def _stopped_by_take(self, job: ClusterJob) -> bool:
-        """After a preemption's `take --stop`, the node may be gone before we have seen the job end."""
+        """Return whether `take --stop` has ended the job.
+
+        After a preemption, the node may be gone before we have seen the job end.
+        """
         return not job.leaving and any(
             (record.get("kind"), record.get("job")) == ("take", job.id)
             and record["begun"] >= job.started
@@ -198,7 +211,9 @@ class HealthChecker:
             return ask_all({node: partial(read, client) for node, client in clients.items()})
 
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
-        """Counters tell nothing about a spare unless they were read before it is needed."""
+        """Read the sensors of spare nodes now and then: error counters need an earlier reading to compare
+        with.
+        """
         old = time.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
         self._read_sensors([node for node in nodes if self._read_at.get(node, old) <= old], rules)
@@ -210,7 +225,7 @@ class HealthChecker:
         return self._watch[1].check()
 
     def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        """Nodes that answer and run no job, best first."""
+        """Return the nodes that answer and run no job, best first."""
         nodes = [node for node in named or self.nodes() if node not in job.nodes]
         return survey_nodes(job.id, self._cluster(), nodes).idle
 
@@ -221,8 +236,10 @@ class HealthChecker:
     def choose_spares(
         self, job: ClusterJob, count: int, healthy: Sequence[str], *, named: bool
     ) -> tuple[list[str], dict[str, str]]:
-        """As many of these nodes as the scheduler would give, up to `count`, and what is wrong with named
-        ones. Changes nothing."""
+        """Choose up to `count` spares that the scheduler would grant, without acquiring them.
+
+        Also returns why each rejected node is unfit, if the policy has `named` them.
+        """
         scheduler = scheduler_of(job, self._settings)
         if named and healthy:
             unfit = {
@@ -240,7 +257,9 @@ class HealthChecker:
         return [], {}
 
     def check_spares(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        """Mistakes that would otherwise show only when a spare is needed. Asks no node."""
+        """Return the configuration errors that would otherwise show only when a spare is needed. Asks no
+        node.
+        """
         known = self.nodes()
         scheduler_of(job, self._settings)
         return [f"the spare {node} is not in the cluster file" for node in named if node not in known]

@@ -1,4 +1,4 @@
-"""What a node's readings say about its health. Pure."""
+"""Turns a node's sensor readings and the health command's output into health issues. Pure."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from cw_snapshot.coordinator.policy.config.model import HealthSignal, MigrateCon
 # From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
 _WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
 _RESET_XIDS = {64: "a row remap failed", 156: "a resource is to be retired"}
-"""The GPU needs a reset, but may work until then."""
+"""The Xids after which the GPU needs a reset, but may work until then."""
 _NVLINK_XIDS = dict.fromkeys(range(144, 150), "NVLink 5 error")
-"""Harmless or fatal, by details that NVML's event lacks. For the fatal ones the driver asks for a reset."""
+"""Xids that are harmless or fatal by details that NVML's event lacks. If fatal, the driver asks for
+a reset.
+"""
 _FATAL_XIDS = {
     46: "stopped processing",
     48: "double-bit ECC error",
@@ -44,11 +46,13 @@ _ACTIONS = {
     6: "a bus reset",
     7: "a system reboot",
 }
-"""nvmlDeviceGpuRecoveryAction_t. 5 concerns a whole IMEX domain, not this node."""
+"""The values of nvmlDeviceGpuRecoveryAction_t. 5 is left out: it concerns a whole IMEX domain, not
+this node.
+"""
 _END_PEER_TRAFFIC = 3
-"""The only one of them that is no reset or reboot."""
+"""The only recovery action that is neither a reset nor a reboot."""
 _PERSISTENT_SECONDS = 30.0
-"""Seconds after which a missing carrier or a silent driver is no hiccup."""
+"""After how many seconds a missing carrier or a hanging driver counts as a fault."""
 _MIN_SLOW_REPORTS = 3
 _BOM = "\ufeff"
 
@@ -57,7 +61,7 @@ class NicReading(BaseModel):
     name: str
     flaps: int = 0
     errors: int = 0
-    """Both within the window."""
+    """The errors within `migrate.window`. `flaps` counts the carrier losses in the same time."""
     down_for: float | None = None
 
 
@@ -67,19 +71,19 @@ class GpuReading(BaseModel):
     remap_pending: bool = False
     remap_failed: bool = False
     ecc_errors: int = 0
-    """Corrected ones, within the window."""
+    """The corrected ECC errors within `migrate.window`."""
     temperature: int = 0
-    """°C; the lowest of the last three readings."""
+    """The lowest of the last three temperature readings, in °C."""
     no_temperature: bool = False
     slowdown: int = 0
     """The temperature at which it throttles itself; 0 if unknown."""
     action: int = 0
     xids: list[int] = []
-    """Of the last hour."""
+    """The Xid error codes of the last hour."""
 
 
 class SensorReadings(BaseModel):
-    """An agent's answer. Durations are in seconds."""
+    """The sensor readings that an agent returns for the topic `health`. Durations are in seconds."""
 
     nics: list[NicReading] = []
     gpus: list[GpuReading] = []
@@ -90,11 +94,13 @@ class SensorReadings(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class HealthIssue:
+    """One reason to consider a node unhealthy."""
+
     node: str
     sign: HealthSignal
     evidence: str
     fatal: bool = False
-    """A GPU's state is gone or out of reach: too late to move."""
+    """Whether a GPU's state is lost or unreachable, so that it is too late to migrate."""
 
     def __str__(self) -> str:
         return f"{self.node} ({self.sign}): {self.evidence}"
@@ -103,7 +109,9 @@ class HealthIssue:
 def issues_from_readings(
     node: str, readings: SensorReadings, rules: MigrateConfig, *, spare: bool = False, failed: bool = False
 ) -> Iterator[HealthIssue]:
-    """:param spare: a spare must have its carriers now, and not only most of the time.
+    """Yield the health issues that a node's readings show.
+
+    :param spare: the node is a spare, so even a brief loss of a carrier counts.
     :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
     """
     window = f"{rules.window.total_seconds() / 60:g} min"
@@ -124,7 +132,7 @@ def issues_from_readings(
 
 
 def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterator[str]:
-    """A warning for each check that the node's driver gives no numbers for."""
+    """Yield a warning for each check that is skipped because the node's driver reports no value for it."""
     gpus = [gpu for gpu in readings.gpus if not gpu.lost]
     if blind := [str(gpu.index) for gpu in gpus if gpu.no_temperature]:
         yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no temperature"
@@ -162,7 +170,9 @@ def _gpu_issues(
 
 
 def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
-    """Read lines of `NODE [REASON]`. Other lines are ignored: one list may serve several clusters."""
+    """Parse the health command's lines `NODE [REASON]`. Other nodes' lines are ignored: clusters may share a
+    list.
+    """
     for line in printed.replace(_BOM, "").splitlines():
         node, *words = line.split() or [""]
         if node in nodes:
@@ -171,7 +181,9 @@ def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[Health
 
 
 def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[str]:
-    """A warning for each node that a line almost names. We don't guess: `n1: ok` may mean the opposite."""
+    """Yield a warning for each line that almost names a node. We don't guess: `n1: ok` may mean the
+    opposite.
+    """
     by_stem, found = {_stem(node): node for node in nodes}, dict[str, str]()
     for line in printed.replace(_BOM, "").splitlines():
         word, *_ = line.split() or ["#"]
@@ -182,14 +194,14 @@ def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[s
 
 
 def _stem(word: str) -> str:
-    """Without case, quotes, domain, punctuation and the zero bytes of UTF-16."""
+    """Normalise a host name: drop case, quotes, domain, punctuation and the zero bytes of UTF-16."""
     found = re.search(r"[\w-]+", word.replace("\0", ""))
     return found[0].casefold() if found else word
 
 
 @dataclass(frozen=True, slots=True)
 class SlowStreak:
-    """The verdicts in a row that named one node as slow. Times are ticks."""
+    """Consecutive straggler checks that named the same node as slow. Times are on the monotonic clock."""
 
     node: str | None = None
     first: float = 0.0

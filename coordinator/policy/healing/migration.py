@@ -1,4 +1,7 @@
-"""`migrate.on`: examines one job's nodes, and runs `migrate --or-restart` to leave sick ones."""
+"""Automatic migration (`migrate.on`): checks one job's nodes, and migrates the job away from unhealthy ones.
+
+It runs `migrate --or-restart`. `decisions.nodes_to_migrate_from` applies the limits of the policy.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +17,22 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 _REASON = "sick node"
 _LOCK_WAIT_ALERT = 600.0
-"""Seconds that a move waits for a take before somebody is told."""
+"""How many seconds a migration waits for the job's lock before an alert is sent."""
 
 
 class AutoMigration:
+    """The loop that migrates one job away from unhealthy nodes."""
+
     def __init__(self, case: JobSupervisor) -> None:
         self._case = case
         self._streak = SlowStreak()
         self._look_at = self._sick_at = 0.0
         self._ran = self._waits = False
         self._locked_out = False
-        """The next look is due as soon as the job's lock is free."""
+        """Whether the next check is due as soon as the job's lock is free."""
 
     async def poll(self) -> None:
+        """Check the job's nodes if a check is due, and migrate the job if one is unhealthy."""
         case = self._case
         if case.ticks < self._look_at and (not self._locked_out or case.examiner.is_locked(case.job)):
             return
@@ -40,7 +46,7 @@ class AutoMigration:
 
     async def _check_nodes(self) -> None:
         case, rules = self._case, self._case.rules.migrate
-        # One more look after the job's end, to report a fatal Xid that caused it.
+        # One more check after the job's end, to report a fatal Xid that caused it.
         ran, self._ran = self._ran, case.whole
         if rules is None or not (case.whole or ran) or (job := case.examiner.find_job(case.job)) is None:
             recent = rules and case.ticks - self._sick_at < rules.window.total_seconds()
@@ -98,13 +104,13 @@ class AutoMigration:
                 with case.reserve(spares):
                     hold = await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
         if hold:
-            case.alert(_REASON, "not moved", hold, evidence)
+            case.alert(_REASON, "not migrated", hold, evidence)
 
     def _wait_for_lock(self) -> Blocker | None:
         case, self._waits = self._case, True
         if case.queued_at is None:
             case.queued_at = case.ticks
-        case.log_once("wait", "the move waits for a running take or another operation")
+        case.log_once("wait", "the migration waits for a running take or another operation")
         if case.ticks - case.queued_at < _LOCK_WAIT_ALERT:
             return None
         waited = f"it has waited {_LOCK_WAIT_ALERT / 60:g} min for another operation"
@@ -132,9 +138,9 @@ class AutoMigration:
             case.chart = replace(case.chart, moves=before)
             return Blocker("not-recorded", "the attempt can't be counted; check the state directory")
         way = ", ".join(f"{old} -> {new}" for old, new in spares.items())
-        case.log_once("move", f"moving {way}: {'; '.join(evidence)}", way)
+        case.log_once("move", f"migrating {way}: {'; '.join(evidence)}", way)
         ended = await case.work.run_command(words, case.rules)
-        if ended.error == "busy":  # a take is under way; the job has felt nothing
+        if ended.error == "busy":  # a take is under way; the job was not touched
             case.save_state(replace(case.chart, moves=before))
             return self._wait_for_lock()
         case.reset_log_topics("move", _REASON)
@@ -147,6 +153,6 @@ class AutoMigration:
         case.symptoms, case.straggler, self._streak = (), None, SlowStreak()
         pause, left = ended.document.get("pause_seconds"), decisions.migrations_left(chart, rules, case.ticks)
         paused = "" if pause is None else f", paused {pause:.2f} s"
-        case.log(f"{result} {way}{paused}; moves left in this hour: {left}")
+        case.log(f"{result} {way}{paused}; migrations left this hour: {left}")
         case.report_success(_REASON, evidence, "migrate", ended.document)
         return None

@@ -1,4 +1,8 @@
-"""`on_node_loss: recover`: watches one job's nodes, and runs `recover` when it has lost some."""
+"""Automatic recovery (`on_node_loss: recover`): watches one job's nodes, and runs `recover` when it loses
+any.
+
+`recovery.failure_detector`, in that command, decides whether a node is really dead.
+"""
 
 from __future__ import annotations
 
@@ -30,25 +34,28 @@ _TRANSIENT_REFUSALS = (
     "store-unreachable",
     "repository-not-found",
 )
-"""Refusals that time can mend. They cost no try."""
-# In seconds:
+"""Error codes of `recover` that leave the job untouched and may pass with time. They don't use up a try."""
 _REARM_INTERVAL = 60.0
-"""Arming again tells witnesses that were away."""
+"""Seconds after which a lease is armed again, to inform witnesses that were unreachable."""
 _PROOF_TIMEOUT = 30.0
-"""How long after its lease a death may stay unproven before somebody is told."""
+"""For how many seconds beyond the lease term a node's death may stay unproven before an alert is sent."""
 _SENSOR_TIMEOUT = 60.0
-"""How long a failed job waits for GPUs that can't be read. A driver that hangs becomes a fault sooner."""
+"""How many seconds a failed job waits for GPUs that can't be read. A driver that hangs counts as a fault
+sooner.
+"""
 _RETRY_INTERVAL = 5.0
 _SLOW_INTERVAL = 60.0
 
 
 class AutoRecovery:
+    """The loops that recover one job after a node loss and keep its lease armed."""
+
     def __init__(self, case: JobSupervisor) -> None:
         self._case = case
         self._job: ClusterJob | None = None
         self._lively_at = self._look_at = self._arm_at = self._check_at = 0.0
         self._faults: list[HealthIssue] = []
-        """Of GPUs, for which nodes that answer count as lost."""
+        """Fatal GPU faults, because of which their nodes count as lost although they answer."""
         self._unread_since: float | None = None
         self._ran = False
 
@@ -56,7 +63,9 @@ class AutoRecovery:
         return self._case.chart.watched == job.incarnation or self._case.chart.unfinished
 
     async def poll(self) -> None:
-        """Also keeps `JobSupervisor.whole` current for moves."""
+        """Poll the job, and recover it if it has lost nodes. Also updates `JobSupervisor.whole` for
+        migrations.
+        """
         case, rules = self._case, self._case.rules.recover
         job = case.examiner.find_job(case.job)
         if job != self._job:
@@ -88,7 +97,7 @@ class AutoRecovery:
     def _schedule_next_poll(
         self, job: ClusterJob, pulse: Liveness, now: float, *, watched: bool, recovers: bool
     ) -> None:
-        """The longer a job has been down or over, the less often it is worth a look."""
+        """Set the time of the next poll. The longer a job has been down, the less often it is polled."""
         if pulse.whole or (watched and not pulse.lost):
             self._lively_at, self._ran = now, True
         elif pulse.ended and not (self._ran and now - self._lively_at < decisions.HOUR):
@@ -106,8 +115,11 @@ class AutoRecovery:
         case.reset_log_topics("try", _REASON)
 
     async def _with_failed_gpus(self, job: ClusterJob, pulse: Liveness) -> Liveness:
-        """Only for a job that has failed, or that a try has ended. A GPU that fails under a running job may
-        not be its own, and a silent node may still come back."""
+        """Add the nodes with a failed GPU to the lost ones.
+
+        Call it only for a job that has failed, or that a recovery attempt has ended: a GPU that fails under a
+        running job may not be that job's, and an unreachable node may still come back.
+        """
         case, sensors = self._case, self._case.rules.migrate
         assert sensors is not None, "the policy file was checked"
         # After a failed try, the broken nodes are among the lost.
@@ -121,7 +133,10 @@ class AutoRecovery:
         return replace(pulse, ended=not found.unknown or case.ticks - self._unread_since > _SENSOR_TIMEOUT)
 
     async def _rules_after_migration(self, job: ClusterJob, pulse: Liveness) -> RecoverConfig | None:
-        """The rules that apply. A job that our restart has left down is brought back under any policy."""
+        """Return the recovery rules that apply after a migration attempt.
+
+        A job that our own restart has left down is recovered, even if its policy does not ask for recovery.
+        """
         case, rules = self._case, self._case.rules.recover
         if pulse.lost and (rules or job.leaving or not await case.in_thread(case.examiner.silent_nodes, job)):
             return rules or RecoverConfig()
@@ -131,7 +146,7 @@ class AutoRecovery:
         return rules
 
     async def arm_lease(self) -> None:
-        """Apart from :meth:`poll`, since a dead witness makes it slow."""
+        """Arm the job's lease if that is due. This has its own loop, because a dead witness makes it slow."""
         case, job, rules = self._case, self._job, self._case.rules.recover
         if not (job and rules and rules.lease and case.whole) or case.ticks < self._arm_at:
             return

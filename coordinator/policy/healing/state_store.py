@@ -1,4 +1,4 @@
-"""The charts of jobs in the state directory. Format: docs/internals/policy.md."""
+"""Saves and loads the healing state of each job in the state directory. Format: docs/internals/policy.md."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ SCHEMA = "cw-snapshot/policy-healing/1"
 
 
 class HealingStateStore:
-    """:param boot: the boot id. Only across boots does the wall clock count."""
+    """The files with the jobs' healing states.
+
+    :param boot: the current boot id. Times saved in another boot are converted by the wall clock.
+    """
 
     def __init__(self, state_dir: Path, boot: str) -> None:
         self._folder = state_dir / "policy" / "healing"
@@ -25,7 +28,10 @@ class HealingStateStore:
         return sorted(path.stem for path in self._folder.glob("*.json"))
 
     def load(self, job: str, now: Instant) -> HealingState:
-        """:raises StateDamagedError: the document is unreadable."""
+        """Load a job's healing state. A job without a file gets an empty state.
+
+        :raises StateDamagedError: the document is unreadable.
+        """
         path = self._folder / f"{job}.json"
         if (document := read_json(path)) is None:
             return HealingState()

@@ -1,4 +1,6 @@
-"""What recovering and moving one job have in common: its chart, its log, and the choice of spares."""
+"""What automatic recovery and migration of one job share: its saved state, its log and the choice
+of spares.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +34,11 @@ if TYPE_CHECKING:
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _THREADS = 256
-"""Started only when needed. Calls that wait for dead nodes must not hold up those of other jobs."""
+"""The size of the thread pool. It is large so that calls which wait for dead nodes don't delay other jobs."""
 _BACKGROUND_QUERIES = 4
-"""Asked about all old jobs at once, agents answer so late that they count as silent."""
+"""How many jobs that are not known to run are queried at once. With more, agents answer so late that they
+count as unreachable.
+"""
 
 
 def blocker_from_error(error: Exception) -> Blocker:
@@ -49,7 +53,7 @@ def _reasons(unfit: Mapping[str, str]) -> list[str]:
 
 @dataclass(slots=True)
 class HealingContext:
-    """By all jobs of a runner."""
+    """The state that the supervisors of all jobs in a runner share."""
 
     charts: HealingStateStore
     tell: Callable[[str], None]
@@ -57,18 +61,20 @@ class HealingContext:
     on_healed: Callable[[], None] = lambda: None
     cases: dict[str, JobSupervisor] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
-    """Spares to which a job is on its way."""
+    """The spare nodes that a recovery or migration in progress is about to use."""
     over: dict[str, ClusterJob] = field(default_factory=dict)
-    """Records of jobs that have ended. They are kept for ever, so nobody asks the nodes about them again."""
+    """The records of jobs that have ended. Records are kept for ever, so the nodes are not asked about these
+    again.
+    """
     unhurried: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES))
-    """For questions about jobs that are not known to run."""
+    """Limits concurrent queries about jobs that are not known to run."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
 
 
 @dataclass(slots=True)
 class JobSupervisor:
-    """One job under a policy that heals."""
+    """The supervisor of one job whose policy recovers or migrates it."""
 
     job: str
     rules: JobRules
@@ -77,22 +83,24 @@ class JobSupervisor:
     shared: HealingContext
     chart: HealingState
     open: bool = True
-    """False once no such policy selects it. What is under way still finishes."""
+    """False once no such policy selects the job. A recovery or migration in progress still finishes."""
     nodes: Sequence[str] = ()
     whole: bool = False
     acting: int = 0
-    """Recoveries and moves under way."""
+    """The number of recoveries and migrations in progress."""
     queued_at: float | None = None
-    """Since when a move has waited for the job's lock."""
+    """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
     symptoms: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
     healed: tuple[int, float] | None = None
-    """The incarnation after the last recovery or move, and the ticks."""
+    """The job's incarnation after the last recovery or migration, and when that was, on the
+    monotonic clock.
+    """
     failed_on: dict[str, float] = field(default_factory=dict)
     """When an attempt with each spare last failed."""
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
-    """For hooks and the webhook, which must not delay a recovery."""
+    """Events for hooks and the webhook. They are queued so that sending them never delays a recovery."""
     _said: dict[str, object] = field(default_factory=dict)
     _named: list[HealthIssue] = field(default_factory=list)
 
@@ -102,7 +110,7 @@ class JobSupervisor:
 
     @property
     def defers_takes(self) -> bool:
-        """A scheduled take would only fail, or get the lock that the healing needs."""
+        """Return whether scheduled takes must wait: they would fail, or hold the lock that healing needs."""
         return self.acting > 0 or self.queued_at is not None
 
     async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
@@ -110,13 +118,13 @@ class JobSupervisor:
         return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
 
     def save_state(self, chart: HealingState) -> bool:
-        """Replace the chart; returns whether it is on disk."""
+        """Replace the job's healing state and save it. Return whether it is on disk."""
         if chart != self.chart or "chart" in self._said:
             self.chart = chart
             try:
                 self.shared.charts.save(self.job, chart, self.shared.now())
             except (CwError, OSError) as error:
-                self.log_once("chart", f"its recoveries and moves can't be recorded: {error}")
+                self.log_once("chart", f"its recoveries and migrations can't be recorded: {error}")
                 return False
             self.reset_log_topics("chart")
         return True
@@ -125,7 +133,7 @@ class JobSupervisor:
         self.shared.tell(f"{self.job}: {line}")
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
-        """Log a line unless the topic's last one had the same gist; returns whether it was new."""
+        """Log a line unless the last one on this topic had the same `gist`. Return whether it was logged."""
         if new := self._said.get(topic) != (gist or line):
             self._said[topic] = gist or line
             self.log(line)
@@ -136,7 +144,9 @@ class JobSupervisor:
             self._said.pop(topic, None)
 
     def alert(self, why: str, what: str, hold: Blocker, evidence: Sequence[str]) -> None:
-        """Log and announce a failure or refusal, unless it only repeats the last."""
+        """Log a failure or refusal and send it to hooks and the webhook, unless it repeats the
+        previous one.
+        """
         if self.log_once(why, f"{what} ({hold.code}): {hold.message}", hold.code):
             self.announce_error(why, hold, evidence)
 
@@ -145,7 +155,7 @@ class JobSupervisor:
         self.events.put_nowait(("error", why, more))
 
     def note_healed(self, job: ClusterJob) -> None:
-        """The runner takes it at once."""
+        """Note that the job runs again after a recovery or migration, so that the runner takes it at once."""
         self.nodes, self.healed = job.nodes, (job.incarnation, self.ticks)
         self.shared.on_healed()
 
@@ -161,7 +171,9 @@ class JobSupervisor:
                 )
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
-        """All signs but `slow`. While the health command fails, its last answer stands."""
+        """Check nodes for all health signals but `slow`. While the health command fails, its last answer
+        applies.
+        """
         found = await self.in_thread(self.examiner.check_health, job, nodes, rules)
         if rules.command and nodes:
             ended = await self.work.run_hook(rules.command, self.rules, {"job": job.id, "nodes": list(nodes)})
@@ -185,7 +197,11 @@ class JobSupervisor:
             self.reset_log_topics("mistakes")
 
     async def choose_spares(self, job: ClusterJob, count: int) -> tuple[list[str], Blocker]:
-        """Up to `count` healthy spares, and what to say if they are too few. Reserve them at once."""
+        """Choose up to `count` healthy spare nodes. Return them, and the reason to report if they are too
+        few.
+
+        The caller must :meth:`reserve` them before its next `await`.
+        """
         named, asked = self.rules.spares, self.ticks
         idle = await self.in_thread(self.examiner.idle_nodes, job, named)
         unfit = {node: "is busy, silent or not in the cluster" for node in named if node not in idle}
@@ -222,7 +238,9 @@ class JobSupervisor:
         )
 
     def _needs_nodes(self, since: float) -> bool:
-        """Whether its nodes are taken, even if they were idle at these ticks."""
+        """Return whether this job needs its nodes, even though they were idle at the monotonic time
+        `since`.
+        """
         arrived = self.healed is not None and self.healed[1] >= since
         return self.acting > 0 or arrived or decisions.reserves_nodes(self.chart, self.ticks)
 

@@ -1,4 +1,4 @@
-"""The running jobs that can be taken from this node."""
+"""Finds the running jobs that this node's policy runner can take."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 Log = Callable[[str], None]
 EndedJobs = Mapping[str, ClusterJob]
-"""The records of jobs that are known to have ended."""
+"""The records of jobs that are known to have ended, by job id."""
 
 
 def running_jobs(
@@ -34,7 +34,7 @@ def running_jobs(
     takes: RecoverableTakes | None = None,
     over: EndedJobs | None = None,
 ) -> list[RunningJob]:
-    """Jobs of this node, and those on several nodes that were started from here.
+    """Return the running jobs of this node, and those on several nodes that were started from here.
 
     :param tell: called with the problem of any one job; the search continues.
     :param pods: remembers the API server's answers between calls.
@@ -49,11 +49,11 @@ def running_jobs(
 
 
 def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] = ()) -> list[RunningJob]:
-    """Jobs on a cluster's nodes that may run; no pods. Asks no node.
+    """Return the jobs on a cluster's nodes that may be running, except those in pods. Asks no node.
 
     The newest come first, since they most likely run.
 
-    :param watched: these count even if they are down, unless they were stopped.
+    :param watched: jobs that count even if they are down, unless they were stopped.
     """
     jobs = ClusterJobStore(settings.state_dir)
     known = jobs.active()
@@ -67,7 +67,9 @@ def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] 
 
 
 def _namespace(owner: str) -> str:
-    """From the owner, since a job chooses its own labels."""
+    """Return the Kubernetes namespace of an owner, or "". Labels can't be used, since a job chooses
+    its own.
+    """
     kind, _, name = owner.partition(":")
     return name if kind == "kubernetes" else ""
 

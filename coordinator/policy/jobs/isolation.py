@@ -1,4 +1,6 @@
-"""Keeping one job's bad data from the others. Records come from users' input and from earlier releases."""
+"""Keeps one job's bad record from affecting other jobs. Records come from users' input and earlier
+releases.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +14,12 @@ from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
 _LONGEST = 300
-"""Characters of an error in the log; it may quote the bad value."""
+"""The most characters of an error that are logged, since it may quote the bad value."""
 
 
 @contextmanager
 def isolate_job_errors(job: str, tell: Callable[[str], None]) -> Iterator[None]:
-    """Report any error as this job's, and continue after the block."""
+    """Log any exception of the block as an error of this job, and continue."""
     try:
         yield
     except Exception as error:
@@ -26,9 +28,9 @@ def isolate_job_errors(job: str, tell: Callable[[str], None]) -> Iterator[None]:
 
 
 def sanitize_job(job: RunningJob) -> RunningJob:
-    """A job that rules and timetables can work with. Odd labels and time limits don't cost it its protection.
+    """Validate a job from a record, dropping invalid labels and time limits so that it is still protected.
 
-    :raises BadIdentityError, TypeError: its record is damaged.
+    :raises InvalidNameError, TypeError: its record is damaged.
     """
     check_name("job id", job.id)
     if not (isinstance(job.incarnation, int) and all(isinstance(host, str) for host in job.hosts)):

@@ -11,25 +11,28 @@ from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.errors import CwError
 
 _POD = "kubernetes.pod"
-"""The label that names a job's pod; of several, the first."""
+"""The label that names a job's pod, or its first pod if it has several."""
 _NODES_PER_POLL = 32
-"""The server can't select nodes by taint, and the list of a large cluster has tens of megabytes. So the
-jobs' nodes are read one by one, in turns."""
+"""How many nodes are read in one poll. The server can't select nodes by taint, and a large cluster's node
+list has tens of megabytes, so the jobs' nodes are read one by one, in rotation.
+"""
 
 
 class PodTracker:
-    """Asks the API server. Its last answers apply while it is away, so that jobs stay protected."""
+    """Tracks the jobs' pods and nodes. While the API server is down, its last answers keep the jobs
+    protected.
+    """
 
     def __init__(self, api: Callable[[], KubernetesApi] = KubernetesApi.in_cluster) -> None:
         self._api = api
         self._pods: dict[str, PodInfo | None] = {}
-        """By path in the API."""
+        """The last known state of each pod, by its API path."""
         self._cordoned: set[str] = set()
         self._drains: dict[str, frozenset[str]] = {}
-        """By node, the one that was read longest ago first."""
+        """The drain taints of each node; the node that was read longest ago is first."""
 
     def annotate(self, jobs: Sequence[RunningJob], tell: Callable[[str], None]) -> list[RunningJob]:
-        """The jobs with `pod` and `notices`. Asks nothing if none runs in a pod."""
+        """Return the jobs with `pod` and `notices` filled in. Sends no request if no job runs in a pod."""
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:

@@ -10,7 +10,9 @@ from cw_snapshot.coordinator.records import operation_records as records
 
 
 class RecoverableTakes:
-    """Reads a finished take's record only once."""
+    """Tracks the recoverable snapshots of this machine's takes. It reads a finished take's record
+    only once.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = records.operations_dir(state_dir)
@@ -19,12 +21,15 @@ class RecoverableTakes:
         self._not_durable: set[str] = set()
 
     def not_durable(self) -> set[str]:
-        """Snapshots that became recoverable, and no more so far."""
+        """Return the snapshots that are recoverable from the caches but not yet durable in the store."""
         self.newest()
         return self._not_durable
 
     def newest(self) -> dict[str, float]:
-        """Seconds since 1970, by job. A take counts while it still uploads, and also if that fails."""
+        """Return when each job's newest recoverable snapshot was taken, in seconds since 1970.
+
+        A take counts while it is still uploading, and also if its upload has failed.
+        """
         names = {path.name for path in self._folder.glob("*-take-*") if not records.is_node_part(path.name)}
         self._read &= names
         for name in names - self._read:

@@ -1,4 +1,4 @@
-"""What the runner remembers of each job: one small document, replaced whenever a run begins or ends.
+"""The runner's saved state: one small JSON file for each job, replaced whenever a run begins or ends.
 
 Format: docs/internals/policy.md.
 """
@@ -45,17 +45,17 @@ class PolicyTask(Enum):
 
 @dataclass(slots=True)
 class JobStats:
-    """The results for one job. Times are seconds since 1970."""
+    """The statistics of one job's takes, verifications and drills. Times are seconds since 1970."""
 
     policy: str = ""
     owner: str = ""
-    """The job's; empty if an older version wrote this."""
+    """The job's owner; empty if an older version wrote the file."""
     begun_at: float = 0.0
     """When the job began, or was restored from a durable snapshot."""
     newest: str = ""
     """The newest good snapshot, as far as the runner knows."""
     newest_at: float = 0.0
-    """The time of the state that it holds; 0 if there is none."""
+    """When the take of that snapshot began; 0 if there is none."""
     good: int = 0
     """Takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
@@ -63,11 +63,11 @@ class JobStats:
     failing: dict[str, str] = field(default_factory=dict)
     """The last error message of each task that is currently failing."""
     told: list[str] = field(default_factory=list)
-    """The failures already sent to the webhook."""
+    """The tasks whose failure has already been sent to the webhook."""
     pauses: list[float] = field(default_factory=list)
     """The pauses of the latest takes, in seconds."""
     durables: list[float] = field(default_factory=list)
-    """Seconds until each was durable."""
+    """How many seconds each of the latest takes needed until its snapshot was durable."""
     phases: dict[str, float] = field(default_factory=dict)
     """The duration of each part of the last take, in seconds."""
     seen_bytes: int = 0
@@ -77,19 +77,19 @@ class JobStats:
     """Snapshots that retention has deleted."""
     verified_at: float = 0.0
     drilled_at: float = 0.0
-    """When each last succeeded."""
+    """When a drill last succeeded. `verified_at` is the same for verifications."""
     schedule: dict[str, Any] = field(default_factory=dict)
     """For the status page: `cron` and `timezone`, and `every`, `start_after` and `jitter` in seconds. Empty
     if no takes are scheduled."""
 
     @property
     def message(self) -> str:
-        """The current failures; empty if there are none."""
+        """Return the current failures; empty if there are none."""
         return "; ".join(f"{task}: {why}" for task, why in self.failing.items())
 
     @property
     def safe_at(self) -> float:
-        """The time up to which the job's work is safe."""
+        """Return the time up to which the job's work is safe."""
         return max(self.newest_at, self.begun_at)
 
     def measured(self) -> TakeTimes:
@@ -118,11 +118,11 @@ class JobStats:
 
 
 _STATS_FIELDS = {part.name for part in fields(JobStats)}
-"""Another version may have written others."""
+"""The field names that this version knows. Another version may have written others."""
 
 
 def read_stats(state_dir: Path, job: str) -> JobStats:
-    """A job's results; empty if no runner has watched it.
+    """Read a job's statistics. They are empty if no runner has watched the job.
 
     :raises StateDamagedError: the document is unreadable.
     """
@@ -142,13 +142,13 @@ def read_stats(state_dir: Path, job: str) -> JobStats:
 
 @dataclass(slots=True)
 class PolicyJobState:
-    """Everything the runner remembers about one job."""
+    """The runner's saved state of one job: the last run of each task, and the statistics."""
 
     pasts: dict[PolicyTask, LastRun] = field(default_factory=dict)
     story: JobStats = field(default_factory=JobStats)
 
     def for_owner(self, owner: str) -> PolicyJobState:
-        """This memory, or a new one if the job's id has passed to another owner."""
+        """Return this state, or an empty one if the job's id has passed to another owner."""
         memory = self if self.story.owner in ("", owner) else PolicyJobState()
         memory.story.owner = owner
         return memory
@@ -156,20 +156,22 @@ class PolicyJobState:
 
 @cache
 def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
-    """A value of the wrong type would fail later, in code that serves all jobs."""
+    """Return the validator of saved state. A value of the wrong type would fail later, in code that serves
+    all jobs.
+    """
     return TypeAdapter(tuple[dict[PolicyTask, LastRun], JobStats], config=ConfigDict(allow_inf_nan=False))
 
 
 class StateStore:
-    """The documents in the state directory."""
+    """Saves and loads the runner's state of each job in the state directory."""
 
     def __init__(self, state_dir: Path, boot: str) -> None:
         self._folder = state_dir / "policy" / "jobs"
         self._boot = boot
-        """The boot id. Ticks from another boot are meaningless."""
+        """The current boot id. Monotonic times from another boot must be converted."""
 
     def load(self, job: str, now: Instant, *, runs: bool = False) -> PolicyJobState:
-        """Load a job's history. If its document is unreadable, treat the job as new.
+        """Load a job's saved state. If its file is unreadable, treat the job as new.
 
         :param runs: whether a runner is active. If not, unfinished runs were interrupted.
         """

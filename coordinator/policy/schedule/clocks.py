@@ -7,19 +7,19 @@ from typing import NamedTuple
 
 
 class Instant(NamedTuple):
-    """One instant on both clocks."""
+    """One instant on both the wall clock and the monotonic clock."""
 
     wall: float
     """Seconds since 1970, UTC. May jump in either direction."""
     ticks: float
-    """CLOCK_BOOTTIME: seconds since boot, including suspend. Never set."""
+    """The monotonic time (CLOCK_BOOTTIME): seconds since boot, including suspend. It can't be set."""
 
     @classmethod
     def now(cls) -> Instant:
         return cls(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
 
     def ticks_at(self, wall: float) -> float:
-        """Convert a wall-clock time to ticks, assuming that nobody sets the clock."""
+        """Convert a wall-clock time to monotonic time, assuming that nobody sets the clock."""
         return self.ticks + wall - self.wall
 
     def wall_at(self, ticks: float) -> float:

@@ -22,10 +22,10 @@ class Cron(NamedTuple):
 
     expression: str
     zone: str = "UTC"
-    """A name from the tz database."""
+    """The time zone, as a name from the tz database."""
 
     def next_after(self, wall: float) -> float:
-        """The next matching time, in seconds since 1970.
+        """Return the next matching time, in seconds since 1970.
 
         :raises ValueError: there is none in 50 years, or the expression is invalid.
         """

@@ -30,8 +30,9 @@ _BUSY = 5.0
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
-"""Preemption leaves no time to back off. After this many failures, tries slow down to :data:`_BUSY`; once
-the grace is over too, assume that the node stays."""
+"""How many takes after a preemption notice are retried quickly, since there is no time to back off. Later
+retries wait :data:`_BUSY` seconds. Once the grace period is over too, the node is assumed to stay.
+"""
 
 
 class RunReason(Enum):
@@ -39,12 +40,12 @@ class RunReason(Enum):
 
     SCHEDULE = "schedule"
     RETRY = "retry"
-    """The last one failed."""
+    """The previous run failed."""
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
     """This node received a preemption notice, or the job's pod has to leave."""
     HEALED = "healed"
-    """The job was recovered or moved, so its cached snapshots have lost a copy."""
+    """The job was recovered or migrated, so its cached snapshots have lost a copy."""
 
 
 URGENT_REASONS = (RunReason.NOTICE, RunReason.TIME_LIMIT)
@@ -60,12 +61,12 @@ class RunOutcome(Enum):
     GONE = "gone"
     """The job has ended."""
     HARMED = "harmed"
-    """It failed and the job may be harmed, so there is no retry before the next scheduled run."""
+    """The run failed and may have harmed the job, so there is no retry before the next scheduled run."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobTiming:
-    """What a policy says about time, in seconds. Exactly one of `every` and `cron`, or none."""
+    """When a policy wants a task to run, in seconds. At most one of `every` and `cron` is set."""
 
     every: float | None = None
     cron: Cron | None = None
@@ -82,7 +83,7 @@ class JobTiming:
 
     @property
     def never(self) -> bool:
-        """The policy is paused: nothing is due, not even unfinished work."""
+        """Return whether the policy is paused, so that nothing is due, not even a retry."""
         return self == JobTiming()
 
 
@@ -93,38 +94,38 @@ class ScheduledJob:
     job: str
     incarnation: int
     begun: float
-    """Ticks."""
+    """When the job started, on the monotonic clock."""
     timing: JobTiming
     limit: float | None = None
-    """When its allocation ends, on the wall clock."""
+    """When the job's allocation ends, on the wall clock."""
     healed: float | None = None
-    """Ticks at which it was recovered or moved."""
+    """When the job was last recovered or migrated, on the monotonic clock."""
     grace: float = 0.0
-    """Seconds for which a run before the end is tried again."""
+    """For how many seconds a take before preemption or the time limit is retried."""
 
 
 class LastRun(NamedTuple):
-    """A job's run history, which outlives the runner."""
+    """What the scheduler remembers of a task's last run for one job. It is saved, and outlives the runner."""
 
     incarnation: int
     cursor: float
     """Cron times up to this wall-clock time are done."""
     seen: float
-    """Ticks at which the job was first seen."""
+    """When the runner first saw the job, on the monotonic clock."""
     begun: float | None = None
-    """Ticks at which the last run began."""
+    """When the last run began, on the monotonic clock."""
     ended: float | None = None
-    """Ticks. None while the run is in progress."""
+    """When the last run ended, on the monotonic clock; None while it is in progress."""
     failures: int = 0
     """Consecutive failures."""
     retry: float | None = None
-    """Ticks of the next try, unless the schedule comes first."""
+    """When to retry, on the monotonic clock, unless a scheduled run comes first."""
     warned: bool = False
-    """It was taken because of its time limit."""
+    """Whether the job has already been taken because of its time limit."""
     noticed: bool = False
-    """The job needs an immediate take."""
+    """Whether the job needs an immediate take, because it is about to lose its node."""
     tries: int = 0
-    """Failures since it became urgent."""
+    """How many takes have failed since the job began to need an immediate one."""
 
     @classmethod
     def initial(cls, job: ScheduledJob, now: Instant) -> LastRun:
@@ -137,7 +138,7 @@ class DueRun(NamedTuple):
 
 
 def urgent_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
-    """The run before a job loses its node; None if no such loss is expected."""
+    """Return the take that is due before the job loses its node, or None if no such loss is expected."""
     if job.timing.never:
         return None
     if past.noticed:
@@ -152,7 +153,7 @@ def urgent_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
 
 
 def next_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
-    """When the next run of a job is due, and why; None: never.
+    """Return when the next run for a job is due and why, or None if none will be.
 
     Without failures, runs start at most one interval plus one run apart.
     """
@@ -192,7 +193,7 @@ def _by_schedule(job: ScheduledJob, past: LastRun, now: Instant) -> float | None
 
 
 def _jitter_offset(job: ScheduledJob) -> float:
-    """A fraction of the jitter that is constant for each job."""
+    """Return the job's share of the jitter, in seconds. It depends only on the job's id."""
     if not job.timing.jitter:
         return 0.0
     return crc32(job.job.encode()) / 2**32 * job.timing.jitter
@@ -221,7 +222,7 @@ def end_run(
 ) -> LastRun:
     """Record the end of a run.
 
-    :param urgent_for: for a run before the end, the seconds since its first try began.
+    :param urgent_for: for a run before preemption or the time limit, the seconds since its first try began.
     """
     cursor = past.cursor
     if not job.timing.queue:
@@ -248,7 +249,7 @@ def end_run(
 
 
 def after_clock_change(job: ScheduledJob, past: LastRun, now: Instant) -> LastRun:
-    """The wall clock was set, or may have been while no runner watched."""
+    """Adjust a job's cron state after the wall clock was set, or may have been while no runner was active."""
     cron = job.timing.cron
     if cron is None or past.noticed:
         return past
@@ -262,14 +263,16 @@ def after_clock_change(job: ScheduledJob, past: LastRun, now: Instant) -> LastRu
 
 
 def after_runner_death(past: LastRun, now: Instant) -> LastRun:
-    """The runner died during a run. Its outcome is unknown, so repeat it."""
+    """Schedule an immediate repeat of a run that the runner's death interrupted, since its outcome is
+    unknown.
+    """
     if past.begun is None or past.ended is not None:
         return past
     return past._replace(ended=past.begun, retry=now.ticks)
 
 
 def after_boot(past: LastRun, now: Instant, wall: float) -> LastRun:
-    """Adjust for a reboot, which resets the ticks.
+    """Adjust the saved times after a reboot, which resets the monotonic clock.
 
     :param wall: when the last run began, by the wall clock.
     """

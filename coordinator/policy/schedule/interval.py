@@ -10,8 +10,9 @@ import math
 from dataclasses import dataclass
 
 _MIN_DURABLE_MULTIPLE = 2.0
-"""The shortest interval, as a multiple of a snapshot's time to become durable: storing runs beside the
-job."""
+"""The shortest interval, as a multiple of the time until a snapshot is durable: storing runs beside
+the job.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +24,7 @@ class IntervalChoice:
 
 
 def daly_interval(pause: float, mtbf: float) -> float:
-    """Daly's interval between the ends of two snapshots, all in seconds."""
+    """Return Daly's optimal interval between the ends of two snapshots. All times are in seconds."""
     part = pause / (2 * mtbf)
     if part >= 1:
         return mtbf
@@ -31,14 +32,14 @@ def daly_interval(pause: float, mtbf: float) -> float:
 
 
 def lost_fractions(interval: float, pause: float, mtbf: float) -> tuple[float, float]:
-    """The fractions of the job's time lost to pauses and to repeating work after failures."""
+    """Return the fractions of the job's time lost to pauses and to repeating work after failures."""
     return pause / interval, min(1.0, interval / 2 / mtbf)
 
 
 def choose_interval(
     *, pause: float | None, durable: float, mtbf_per_node: float, nodes: int, least: float, most: float
 ) -> IntervalChoice:
-    """The interval of a job.
+    """Choose the interval between a job's takes, and explain the choice.
 
     :param pause: the pause of its takes, in seconds; None before the first take.
     :param durable: how long a take needs until its snapshot is durable.

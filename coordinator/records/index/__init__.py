@@ -1,1 +1,4 @@
-"""The index of running jobs, which keeps ended ones from costing anything (docs/internals/job-index.md)."""
+"""The index of the jobs that may be running, so that listing them never reads the records of ended jobs.
+
+Start with `entries`. See docs/internals/job-index.md.
+"""

@@ -1,5 +1,6 @@
-"""Finding the jobs that releases without an index have started: before an upgrade, during one, or after a
-rollback."""
+"""Adds jobs to the index that a release without an index has started, around an upgrade or after a
+rollback.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +17,21 @@ from cw_snapshot.coordinator.state import NoStateDirError
 from cw_snapshot.snapshot.kernel import procfs
 
 _PROCESSES_SECONDS = 30
-"""How long a process that stays, such as an agent, relies on one search of /proc."""
+"""For how many seconds a long-lived process, such as an agent, reuses one scan of /proc."""
 _SLACK_NANOSECONDS = 2 * 10**9
-"""The times of files are coarse."""
+"""The tolerance when comparing file times, which some file systems round."""
 _searching = threading.Lock()
-"""An agent's threads share one search of all records."""
+"""Lets an agent's threads share one scan of all records."""
 
 
 def backfill_index(
     index: JobIndex, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
 ) -> set[str]:
-    """Give entries to the jobs that may run, and mark the index complete. A killed search is repeated.
+    """Add index entries for the jobs that may run, and mark the index complete. An interrupted scan is
+    repeated.
 
     :param written: the jobs to examine, and when each one's record was written.
-    :return: those that may run. They have no entries if the state directory is full or read-only.
+    :return: the jobs that may run. They have no entries if the state directory is full or read-only.
     """
     before = index.stamp
     with _searching:
@@ -45,7 +47,7 @@ def backfill_index(
 
 
 def change_times(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
-    """The names in a folder that end in `suffix`, without it, and when each was last changed."""
+    """Return the names in a folder that end in `suffix`, without it, and when each was last changed."""
     found = {}
     with os.scandir(folder) as entries:
         for entry in entries:
@@ -66,7 +68,9 @@ def modification_time(folder: Path) -> int | None:
 
 @contextmanager
 def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
-    """Keep a change of ours to a folder of records from looking like an older release's."""
+    """Update the index's stamp after we change a folder of records, so that the change triggers no
+    new scan.
+    """
     was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
     yield
     if was_current and (now := modification_time(folder)) and now != stamp:
@@ -75,8 +79,10 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
 
 
 def jobs_with_processes(jobs: Path) -> set[str]:
-    """Jobs of a folder of records that have a cw-init or a container. Anybody can imitate a cw-init, so this
-    only says which records to read."""
+    """Return the jobs in a folder of records that have a cw-init process or a container.
+
+    Anybody can imitate a cw-init, so this only says which records to read.
+    """
     found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
     for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
@@ -87,7 +93,7 @@ def jobs_with_processes(jobs: Path) -> set[str]:
 
 @lru_cache(maxsize=1)
 def _inits(_period: int) -> dict[str, set[str]]:
-    """The job of every cw-init in sight, by its folder of records."""
+    """Scan /proc for cw-init processes, and return their job ids by folder of records."""
     found: dict[str, set[str]] = {}
     for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
         # The name first: reading a command line waits for the process's memory.

@@ -1,4 +1,4 @@
-"""The jobs of one folder of records that may run, and the last ones that have ended.
+"""The index of one folder of job records: the jobs that may run, and the last ones that have ended.
 
 Invariant: a record that says that its job runs has an entry. Each write of a record makes a new entry first,
 and locks it until the record is in place. An entry goes only if it was seen unlocked, and the job was
@@ -18,14 +18,16 @@ from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.state import NoStateDirError, make_private_dir, sync_folder
 
 RECENT = 200
-"""At least so many ended jobs are remembered for the page and for completion; at most twice as many."""
+"""How many ended jobs are remembered for the status page and shell completion. At most twice as many are
+kept.
+"""
 
 
 class JobIndex:
-    """Empty files `JOB@RANDOM`. Safe for any number of processes.
+    """An index whose entries are empty files named `JOB@RANDOM`. Safe for any number of processes.
 
     :param kind: the name of the folder of records.
-    :param durable: its jobs outlive a crash of this machine, so its entries must.
+    :param durable: sync the entries, for jobs that outlive a crash of this machine.
     """
 
     def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
@@ -33,7 +35,7 @@ class JobIndex:
         self._durable = durable
 
     def entries(self) -> dict[str, list[str]]:
-        """By job."""
+        """Return the file names of the entries, by job id."""
         found: dict[str, list[str]] = {}
         for name in _names(self._folder):
             if not name.startswith("."):
@@ -42,14 +44,16 @@ class JobIndex:
 
     @contextmanager
     def adding(self, job: str) -> Iterator[None]:
-        """Around the write of a job's record."""
+        """Create an entry for a job and keep it locked. Write the job's record within this context."""
         with self._file(f"{job}@{os.urandom(8).hex()}"):
             if self._durable:
                 sync_folder(self._folder)
             yield
 
     def add_missing(self, jobs: Iterable[str]) -> bool:
-        """For jobs whose records are in place. False if the state directory is full or read-only."""
+        """Add entries for jobs whose records exist already. Return False if the state directory is full or
+        read-only.
+        """
         try:
             for job in set(jobs) - self.entries().keys():
                 with self.adding(job):
@@ -61,7 +65,7 @@ class JobIndex:
     def drop(self, job: str, entries: Iterable[str], is_over: Callable[[], bool]) -> bool:
         """Remove entries of a job that seems to have ended, as far as the file system allows.
 
-        :param is_over: must read the record anew. Its answer is returned.
+        :param is_over: reads the record again to confirm that the job has ended. Its answer is returned.
         """
         settled = [name for name in entries if lock_is_held(self._folder / name) is False]
         if not is_over():
@@ -73,7 +77,7 @@ class JobIndex:
         return True
 
     def note_ended(self, jobs: Iterable[str]) -> None:
-        """:param jobs: the oldest first."""
+        """Add jobs to the list of recently ended ones. Pass the oldest first."""
         ended = self._folder / ".ended"
         ended.mkdir(mode=0o700, exist_ok=True)
         for job in jobs:
@@ -83,7 +87,9 @@ class JobIndex:
                 (ended / name).unlink(missing_ok=True)
 
     def recent(self) -> set[str]:
-        """All jobs while they are few; else those that may run or ended last. Some may have no record."""
+        """Return all job ids if there are few, else those that may run or have ended last. Some may have no
+        record.
+        """
         names = {*self.entries(), *_names(self._folder / ".ended")}
         with suppress(FileNotFoundError), os.scandir(self._records) as records:
             if len(few := list(islice(records, RECENT + 1))) <= RECENT:
@@ -92,7 +98,9 @@ class JobIndex:
 
     @property
     def stamp(self) -> int | None:
-        """What :meth:`mark_complete` was given; None if the records have never been searched."""
+        """Return the time that :meth:`mark_complete` was given, or None if the records have never been
+        scanned.
+        """
         try:
             return (self._folder / ".complete").stat().st_mtime_ns
         except OSError:
@@ -108,7 +116,7 @@ class JobIndex:
 
     @contextmanager
     def _file(self, name: str, stamp: int = 0) -> Iterator[None]:
-        """Create an empty file that is locked before it has its name."""
+        """Create an empty file that is already locked when it appears under its name, and hold the lock."""
         if not self._folder.is_dir():
             for folder in (self._folder.parent, self._folder):
                 sync_folder(make_private_dir(folder).parent)

@@ -13,18 +13,21 @@ from cw_snapshot.coordinator.records.index import backfill
 from cw_snapshot.coordinator.records.index.entries import JobIndex
 
 _CHECKED_PER_START = 8
-"""So many entries are checked at each start."""
+"""How many random entries each job start checks for having ended."""
 
 
 class NodeJobIndex(JobIndex):
-    """:param is_over: whether a job needs no entry."""
+    """The index of the jobs or trees on this node.
+
+    :param is_over: returns whether a job has ended and needs no entry.
+    """
 
     def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:
         super().__init__(state_dir, "jobs")
         self._jobs, self._is_over = state_dir / "jobs", is_over
 
     def jobs(self) -> dict[str, list[str]]:
-        """The jobs that may run, whichever release started them, with their entries."""
+        """Return the jobs that may run, whichever release started them, with their entries."""
         if not self._jobs.is_dir():
             return {}
         found = set[str]()
@@ -42,7 +45,10 @@ class NodeJobIndex(JobIndex):
         return self.drop(job, entries, partial(self._is_over, job))
 
     def before_start(self, job: str) -> None:
-        """Keep the index short even if nobody reads it, and spare a new state directory the search."""
+        """Drop a few entries of ended jobs, so that the index stays short even if nobody reads it.
+
+        In a new state directory, also mark the index complete, which saves the first scan.
+        """
         entries = self.entries()
         for name in {
             job,

@@ -35,7 +35,7 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class ClusterJob:
-    """A job on several nodes; what is known of its newest incarnation."""
+    """The record of a job on several nodes, which describes its newest incarnation."""
 
     id: str
     incarnation: int
@@ -47,53 +47,63 @@ class ClusterJob:
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     former_addresses: dict[str, str] = field(default_factory=dict)
-    """Addresses of earlier allocations, and where they lead now (coordinator/operations/placement.py)."""
+    """Maps the addresses that the job had in earlier allocations to its current ones."""
     ends: float | None = None
-    """As in :class:`~cw_snapshot.coordinator.records.jobs.local.JobRecord`."""
+    """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
     stopped: bool = False
-    """`stop` has ended it on every node that can still run it."""
+    """Whether `stop` has ended the job on every node that could still run it."""
     redirects: list[list[Any]] = field(default_factory=list)
-    """Ports that moves took elsewhere, oldest first: kind, address, port, and where new connections go."""
+    """The ports that migrations have relocated, oldest first: kind, address, port, and where new connections
+    go.
+    """
     aliases: list[list[Any]] = field(default_factory=list)
-    """In the same form, the UDP ports that have moved in this incarnation (docs/internals/routes.md)."""
+    """The UDP ports that were relocated in this incarnation, in the form of `redirects`
+    (docs/internals/routes.md).
+    """
     owner: str = ""
-    """See :mod:`owners`; empty if `user` tells."""
+    """The job's owner (see :mod:`owners`); empty if it follows from `user`."""
     lease: float = 0
     """The term of its lease in seconds; 0 if it has none (docs/internals/leases.md)."""
     stop_asked: bool = False
-    """`stop` has begun, or `take --stop` has ended it, so the job must not be recovered."""
+    """Whether `stop` has begun or `take --stop` has ended the job, so that it must not be recovered."""
     leaving: list[str] = field(default_factory=list)
-    """It is being restarted or recovered, away from these nodes. If it is down, that is still due."""
+    """The nodes that a restart or recovery is taking the job away from. If the job is down, that is
+    unfinished.
+    """
 
     first_started: str = ""
-    """Of a restored job: `started` of the incarnation that `run` began. Empty if unknown."""
+    """For a restored job, when `run` first started it. Empty if unknown."""
     start_findings: list[dict[str, Any]] = field(default_factory=list)
-    """As in `JobRecord`, of all its trees."""
+    """The preflight findings from the start of all trees, in the form of `JobRecord.start_findings`."""
 
     @property
     def may_run_on(self) -> list[str]:
-        """Nodes that must be asked before another incarnation begins."""
+        """Return the nodes that must confirm that the job has ended before another incarnation begins."""
         return [] if self.stopped else self.nodes
 
 
 def first_start_of(record: Mapping[str, Any]) -> str:
-    """What the incarnations of one `run` have in common, from a job's record; empty if unknown."""
+    """Return when `run` first started a job, which identifies all its incarnations. Return "" if that is
+    unknown.
+    """
     return str(record.get("first_started" if record.get("restored_from") else "started", ""))
 
 
 @dataclass(frozen=True, slots=True)
 class OpenMigration:
-    """A move from just before YIELD until every node has carried out its verdict."""
+    """The record of an unfinished migration. It exists from just before the prepare phase (YIELD) until every
+    node has committed or aborted.
+    """
 
     operation: str
     job: str
     decider: str
     nodes: list[str]
-    """All that take part."""
+    """All nodes that take part in the migration."""
     after: dict[str, Any]
-    """The job's record if the verdict is `went`."""
+    """The job's record as it will be if the migration commits (outcome `went`)."""
     verdict: str = ""
-    """Set once the job's record agrees with it."""
+    """The outcome, `went` (committed) or `ended` (aborted). Empty until the job's record agrees with it."""
 
     @property
     def job_after(self) -> ClusterJob:
@@ -101,7 +111,7 @@ class OpenMigration:
 
 
 class ClusterJobStore:
-    """Their records in the state directory of the coordinator."""
+    """The records of the jobs on several nodes, in the coordinator's state directory."""
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = state_dir / "cluster-jobs"
@@ -122,7 +132,7 @@ class ClusterJobStore:
             self.mark_inactive(record)
 
     def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
-        """The jobs that nobody has seen to end. Asks no node, and the others cost nothing.
+        """Return the jobs that nobody has seen end. Asks no node, and reads no record of an ended job.
 
         :param tell: gets the error of each damaged record.
         """
@@ -146,7 +156,7 @@ class ClusterJobStore:
         return found is None or found.stopped
 
     def mark_inactive(self, job: ClusterJob) -> None:
-        """No tree of this record runs, or is about to: it is not :meth:`active` any more."""
+        """Remove a job from :meth:`active`. Call it when no tree of this record runs or is about to."""
         self.index.drop(job.id, self.index.entries().get(job.id, ()), lambda: self.find(job.id) == job)
 
     @contextmanager
@@ -164,18 +174,21 @@ class ClusterJobStore:
         return self._locked(job, ".lock")
 
     def restart_lock(self, job: str) -> AbstractContextManager[None]:
-        """Say that the job will be back, although its trees may end meanwhile.
+        """Hold the lock that says that the job is being restarted or recovered, so that its trees may end
+        meanwhile.
 
         :raises BusyError: another command is bringing it back.
         """
         return self._locked(job, ".returning")
 
     def is_locked(self, job: str) -> bool:
-        """Whether somebody holds :meth:`lock`."""
+        """Return whether some command holds the job's :meth:`lock`."""
         return bool(lock_is_held(self._folder / f"{job}.lock"))
 
     def is_changing(self, job: str) -> bool:
-        """Whether trees that are missing may be about to appear."""
+        """Return whether a command holds one of the job's locks, so that missing trees may be about to
+        appear.
+        """
         return bool(lock_is_held(self._folder / f"{job}.returning")) or self.is_locked(job)
 
     def update(self, job: ClusterJob, **changes: Any) -> ClusterJob:
@@ -187,20 +200,27 @@ class ClusterJobStore:
         return now
 
     def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
-        """Forbid recoveries of this incarnation, and return its record as :meth:`update` does. A full disk
-        must not keep a job running, so it is no error."""
+        """Forbid recoveries of this incarnation, and return its record as :meth:`update` does.
+
+        A write error is ignored: a full disk must not keep a job from being stopped.
+        """
         with suppress(OSError):
             job = self.update(job, stop_asked=True)
         return job
 
     def clear_leaving(self, job: ClusterJob) -> None:
-        """The job runs on. If the command that was to restart it has died, its next failure is its own."""
+        """Clear `leaving` of a job that still runs after the command that was to restart it has died.
+
+        Otherwise the job's next failure would look like an unfinished restart.
+        """
         if not self.is_changing(job.id):
             with suppress(BusyError, OSError), self.lock(job.id):
                 self.update(job, leaving=[])
 
     def roll_back(self, job: str, before: ClusterJob | None) -> None:
-        """Restore the previous record after an incarnation failed to start. A stop asked meanwhile holds."""
+        """Restore the previous record after an incarnation failed to start. A stop requested meanwhile is
+        kept.
+        """
         if before is not None:
             now = self.find(job)
             self.save(replace(before, stop_asked=True) if now and now.stop_asked else before)
@@ -208,12 +228,12 @@ class ClusterJobStore:
             (self._folder / f"{job}.json").unlink(missing_ok=True)
 
     def forget(self, job: str) -> None:
-        """Remove the record of a job that has ended, and its locks. Hold :meth:`lock`."""
+        """Delete the record and lock files of a job that has ended. The caller holds :meth:`lock`."""
         for kind in ("move", "json", "returning", "lock"):
             (self._folder / f"{check_name('job id', job)}.{kind}").unlink(missing_ok=True)
 
     def stopped_before(self, job: str, time: float) -> bool:
-        """Whether `stop` has ended it everywhere before a time, in seconds since 1970."""
+        """Return whether `stop` ended the job on all nodes before a time, in seconds since 1970."""
         record = self.find(job)
         return bool(record and record.stopped and (self._folder / f"{job}.json").stat().st_mtime < time)
 
@@ -232,7 +252,9 @@ class ClusterJobStore:
             write_json(self._migration_path(move.job), asdict(replace(move, after=after)))
 
     def open_migration(self, job: str) -> OpenMigration | None:
-        """The open move of the job's present incarnation, unless that was stopped."""
+        """Return the unfinished migration of the job's current incarnation, or None. A stopped job
+        has none.
+        """
         move = read_record(self._migration_path(job), OpenMigration)
         now = self.find(job) if move else None
         return (
@@ -242,6 +264,9 @@ class ClusterJobStore:
         )
 
     def record_outcome(self, move: OpenMigration, verdict: str) -> None:
+        """Record a migration's outcome. If it has committed, first update the job's record to the
+        new nodes.
+        """
         if verdict == "went" and self.open_migration(move.job) and (now := self.find(move.job)):
             self.save(replace(move.job_after, stop_asked=now.stop_asked, start_findings=now.start_findings))
         self.save_migration(replace(move, verdict=verdict))
@@ -251,7 +276,9 @@ class ClusterJobStore:
             self._migration_path(job).unlink(missing_ok=True)
 
     def names(self) -> list[str]:
-        """All jobs ever started from here on nodes of a cluster. Costs as much as that history."""
+        """Return the ids of all jobs ever started from here on a cluster. The cost grows with that
+        history.
+        """
         return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
 
 
@@ -263,7 +290,7 @@ class JobRecords(JobStore):
         self.cluster = ClusterJobStore(state_dir)
 
     def on_nodes(self, job: str) -> ClusterJob | None:
-        """The job that this name means, if it is on nodes of a cluster. A name means the job started last."""
+        """Return the job's cluster record, or None if the id was last used for a job on this node alone."""
         known = self.cluster.find(job)
         with suppress(JobNotFoundError):
             if known is not None and self.find(job).record.started > known.started:

@@ -1,7 +1,7 @@
-"""What a node has written down about moves: verdicts, and the keys of those that it decides.
+"""A node's log of migration outcomes, and the keys of the migrations that this node decides.
 
-moves/OPERATION/verdict      a symbolic link to `went` or `ended`; made once, never changed
-moves/OPERATION/key.json     on the decider only
+moves/OPERATION/verdict      a symbolic link to `went` (committed) or `ended` (aborted); never changed
+moves/OPERATION/key.json     only on the node that decides
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from cw_snapshot.coordinator.state import make_private_dir, read_json, sync_fold
 from cw_snapshot.errors import CwError
 
 PREPARED_FILE = "promise.json"
-"""In the folder of a parked tree's job; see coordinator/node/migration/commit.py."""
+"""The file in a job's folder that says that a tree is prepared for a migration and awaits the outcome."""
 FOOTPRINT_FILE = "footprint.json"
-"""In the same folder until there is a promise: the files that were made for an arriving tree."""
+"""The file in a job's folder that lists what a migration's target has created, until the tree is prepared."""
 _KEPT = timedelta(days=90)
-"""A node that was cut off may ask long after the move."""
+"""How long outcomes are kept. A node that was unreachable may ask long after the migration."""
 
 
 class DecisionLog:
-    """Safe for any number of processes."""
+    """The outcomes of the migrations that this node took part in. Safe for any number of processes."""
 
     def __init__(self, state_dir: Path) -> None:
         self._moves = state_dir / "moves"
@@ -36,9 +36,9 @@ class DecisionLog:
         return self._moves / check_name("name of an operation", operation)
 
     def open(self, operation: str, key: str | None) -> None:
-        """Prepare for a verdict, and forget old ones.
+        """Create the folder for a migration's outcome, and delete those of old migrations.
 
-        :param key: given if this node decides.
+        :param key: the migration's key if this node decides the outcome, else None.
         """
         for old in make_private_dir(self._moves).iterdir():
             with suppress(FileNotFoundError):
@@ -50,7 +50,7 @@ class DecisionLog:
             sync_folder(self._moves)
 
     def key(self, operation: str) -> str | None:
-        """None unless this node decides that move."""
+        """Return a migration's key, or None unless this node decides its outcome."""
         with suppress(CwError):
             key: str | None = read_json(self._folder(operation) / "key.json")
             return key
@@ -63,8 +63,10 @@ class DecisionLog:
             return None
 
     def write(self, operation: str, verdict: MigrationOutcome) -> MigrationOutcome:
-        """Write a verdict unless there is one, and return the one that stands. On the decider it is then
-        durable; elsewhere it need not outlast the parked trees."""
+        """Record an outcome unless there is one already, and return the one that holds.
+
+        The deciding node syncs it to disk. Elsewhere it need not outlive the paused trees.
+        """
         folder = make_private_dir(self._folder(operation))
         with suppress(FileExistsError):
             (folder / "verdict").symlink_to(verdict)

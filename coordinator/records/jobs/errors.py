@@ -1,4 +1,4 @@
-"""Why nothing can be done to a job in its present state."""
+"""The errors for an operation that a job's current state does not allow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Which job ids an owner may claim. All owners share them, so an id says whose it is before its first dot."""
+"""Which job ids an owner may claim. All owners share one set of ids, so the part before the first dot names
+the owner.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ class NameNotYoursError(CwError):
 
 
 def id_prefixes(uid: int) -> list[str]:
-    """What a user's job ids and snapshot names may begin with, before a dot."""
+    """Return the prefixes, without their dot, that a user's job ids and snapshot names may have: user name
+    and uid.
+    """
     with suppress(KeyError):
         # With a dot in it, one user's name could begin with another's.
         if re.fullmatch(r"[A-Za-z][\w-]*", name := pwd.getpwuid(uid).pw_name, re.ASCII):
@@ -34,7 +38,7 @@ def id_prefixes(uid: int) -> list[str]:
 
 
 def owner_by_prefix(job: str) -> str | None:
-    """The user of this machine whose name or uid an id begins with, as an owner."""
+    """Return the owner `uid:N` of the local user whose name or uid is the id's prefix, or None."""
     prefix, dot, _ = job.partition(".")
     with suppress(KeyError, OverflowError):
         if dot:
@@ -43,19 +47,21 @@ def owner_by_prefix(job: str) -> str | None:
 
 
 def is_named_for(job: str, owner: str) -> bool:
-    """Whether an id begins with this user's or namespace's name."""
+    """Return whether an id begins with this user's or namespace's name."""
     kind, _, name = owner.partition(":")
     names = id_prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
     return job.startswith(tuple(f"{one}." for one in names))
 
 
 def is_shared(job: str, one: str, other: str) -> bool:
-    """Whether two owners have the same right to an id, as a user and a namespace of one name do."""
+    """Return whether two owners have the same right to an id, as a user and a namespace of one name do."""
     return is_named_for(job, one) and is_named_for(job, other)
 
 
 def shorten_id(name: str) -> str:
-    """A job id for a name that we compose. One that is too long ends in its hash, so it stays distinct."""
+    """Shorten a name that we have composed to a valid job id. A long one ends in its hash, so it stays
+    distinct.
+    """
     if len(name) <= LONGEST_ID:
         return name
     digest = hashlib.sha256(name.encode()).hexdigest()[:_HASH_DIGITS]

@@ -66,7 +66,7 @@ class JobNotFoundError(CwError):
 
 
 def check_name(what: str, value: str) -> str:
-    """Job ids, labels and snapshot names share one alphabet."""
+    """Return `value` if it is a valid job id, label or snapshot name, or raise `InvalidNameError`."""
     if not _NAME_PATTERN.fullmatch(value):
         raise InvalidNameError(what=what, value=value)
     return value
@@ -88,16 +88,18 @@ def parse_labels(texts: Iterable[str]) -> dict[str, str]:
 class JobState(Enum):
     RUNNING = "running"
     ENDED = "ended"
-    """It ended and its cw-init recorded how."""
+    """The job has ended, and its cw-init has recorded the exit status."""
     LOST = "lost"
-    """Its cw-init left no status: it was killed, or the machine was restarted."""
+    """The job is gone without an exit status: its cw-init was killed, or the machine was restarted."""
     ELSEWHERE = "elsewhere"
-    """It runs, but its pids mean nothing here: in another container, or around this command."""
+    """The job runs, but its pids are not valid here: it is in another container, or this command is part of
+    it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class JobRecord:
-    """What is known of a job's newest incarnation."""
+    """The record of a job on this node, which describes its newest incarnation."""
 
     id: str
     incarnation: int
@@ -113,34 +115,36 @@ class JobRecord:
     """Pid of the job root inside its pid namespace."""
     boot: str
     started: str
-    """UTC, ISO 8601."""
+    """When this incarnation started, in UTC and ISO 8601."""
     user: str = ""
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     ends: float | None = None
     """When its allocation ends, in seconds since 1970; None if its scheduler does not say."""
     space: int = 0
-    """Inode of the pid namespace in which `init` counts; 0 in records of older versions."""
+    """The inode of the pid namespace in which `init` is valid; 0 in records of older versions."""
     inside: int = 0
     """Inode of the job's own pid namespace."""
     owner: str = ""
-    """See :mod:`owners`; empty if `user` tells."""
+    """The job's owner (see :mod:`owners`); empty if it follows from `user`."""
     standby: str = ""
-    """PID-STARTTIME of the cw-standby that stands for it in a container. That is `init` if it started it."""
+    """For a job in a container, PID-STARTTIME of its cw-standby. If that started the job, it is
+    also `init`.
+    """
     former_addresses: dict[str, str] = field(default_factory=dict)
-    """As in `ClusterJob`, for a whole job in a container with a network of its own."""
+    """Maps the job's earlier addresses to its current ones, for a job in a container with its own network."""
     start_findings: list[dict[str, Any]] = field(default_factory=list)
-    """What was found when this incarnation started: see :mod:`start_findings`."""
+    """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
 
     @property
     def root_pid(self) -> int:
-        """Pid of the job root as we see it."""
+        """Return the pid of the job's root process in our pid namespace."""
         return host_pid(self.init, self.root)
 
 
 @dataclass(frozen=True, slots=True)
 class JobView:
-    """A job and its state."""
+    """A job's record together with its current state."""
 
     record: JobRecord
     state: JobState
@@ -149,11 +153,14 @@ class JobView:
 
     @property
     def runs(self) -> bool:
-        """Whether it is running, even if not visible from here."""
+        """Return whether it is running, even if not visible from here."""
         return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
 
     def require_visible(self) -> None:
-        """:raises JobOutOfSightError, PartOfJobError: it runs, and nothing can be done to it from here."""
+        """Check that the job is not running in a pid namespace that we can't reach.
+
+        :raises JobOutOfSightError, PartOfJobError: the job runs, but can't be controlled from here.
+        """
         if self.state is JobState.ELSEWHERE:
             around_us = (self.record.inside, self.record.boot) == (
                 procfs.own_pid_namespace(),
@@ -185,21 +192,24 @@ class JobStore:
         return self.folder(job) / "lock"
 
     def find(self, job: str) -> JobView:
-        """:raises JobNotFoundError: no such job was ever started here."""
+        """Return a job's record and current state.
+
+        :raises JobNotFoundError: no such job was ever started here.
+        """
         record = read_typed(self.folder(job) / "job.json", JobRecord)
         if record is None:
             raise JobNotFoundError(job=job)
         return view_of(record)
 
     def knows(self, job: str) -> bool:
-        """Whether a job of that id was ever started here."""
+        """Return whether a job of that id was ever started here."""
         return (self.folder(job) / "job.json").exists()
 
     def running(self, job: str) -> JobRecord:
-        """The record of a job that runs.
+        """Return the record of a job that runs.
 
-        :raises JobNotRunningError: it does not.
-        :raises JobIsRestoredError: not yet.
+        :raises JobNotRunningError: the job does not run.
+        :raises JobIsRestoredError: a restore of the job is still in progress.
         :raises JobOutOfSightError, PartOfJobError: it is running out of reach.
         """
         runs = self.knows(job) and self.find(job).runs
@@ -212,7 +222,7 @@ class JobStore:
         return view.record
 
     def refuse_if_running(self, job: str) -> None:
-        """Two incarnations of one job would write to the same files.
+        """Check that a job does not run, because two incarnations would write to the same files.
 
         :raises JobRunsError, JobOutOfSightError, PartOfJobError: it runs.
         """
@@ -223,14 +233,14 @@ class JobStore:
                 raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
 
     def names(self) -> list[str]:
-        """The names of all jobs ever started here. Costs as much as the node's history."""
+        """Return the names of all jobs ever started here. Costs as much as the node's history."""
         return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
 
     def all(self) -> list[JobView]:
         return list(read_records(self.names(), self.find))
 
     def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
-        """The jobs that run. Ended ones cost nothing.
+        """Return the running jobs, without reading the records of ended ones.
 
         :param tell: gets the error of each damaged record.
         """
@@ -241,7 +251,9 @@ class JobStore:
         return list(found.values())
 
     def _has_ended(self, job: str) -> bool:
-        """Whether a job has certainly ended, whoever owns it, and no move has left work for the agent."""
+        """Return whether a job of any owner has certainly ended, and no migration has left work for the
+        agent.
+        """
         if not _NAME_PATTERN.fullmatch(job):
             return True
         try:
@@ -270,7 +282,8 @@ class JobStore:
         )
 
     def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
-        """Number and new folder for another incarnation of a job that does not run.
+        """Create the folder for a new incarnation of a job that does not run. Return its number and the
+        folder.
 
         :param least: the number is not below this one.
         :raises JobRunsError: it is running.
@@ -285,7 +298,7 @@ class JobStore:
         return incarnation, make_private_dir(self.folder(job) / str(incarnation))
 
     def free_incarnation(self, job: str, least: int) -> int:
-        """The first number from `least` on that no earlier incarnation, or failed start, has used."""
+        """Return the first number from `least` on that no earlier incarnation, or failed start, has used."""
         incarnation = least
         with suppress(JobNotFoundError):
             incarnation = max(least, self.find(job).record.incarnation + 1)
@@ -319,12 +332,12 @@ def read_records(
 
 
 def tree_store(state_dir: Path, tree: int) -> JobStore:
-    """The store for one tree number of multi-node jobs. A node may hold several trees of a job."""
+    """Return the store for one tree number of multi-node jobs. A node may hold several trees of a job."""
     return JobStore(state_dir / "trees" / str(tree))
 
 
 def tree_stores(state_dir: Path) -> dict[int, JobStore]:
-    """All of them, by number."""
+    """Return this node's job stores for the trees of multi-node jobs, by tree number."""
     folder = state_dir / "trees"
     names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
     return {tree: tree_store(state_dir, tree) for tree in sorted(map(int, filter(str.isdecimal, names)))}
@@ -348,7 +361,7 @@ def new_record(
     standby: str = "",
     start_findings: Iterable[dict[str, Any]] = (),
 ) -> JobRecord:
-    """The record of a tree that was just started."""
+    """Build the record of a tree that was just started."""
     return JobRecord(
         id=job,
         incarnation=incarnation,
@@ -374,7 +387,7 @@ def new_record(
 
 
 def view_of(record: JobRecord) -> JobView:
-    """The state of this incarnation, now."""
+    """Determine the current state of the incarnation that a record describes."""
     status = Path(record.status)
     # Whether it runs is asked first: a job that ends in between has written its status by then.
     if process_alive(record.init, record.init_starttime, record.boot, record.space):
@@ -399,7 +412,7 @@ def discard_incarnation(folder: Path) -> None:
 
 
 def to_json(view: JobView) -> dict[str, Any]:
-    """A job as `ps --json` shows it."""
+    """Return a job as `ps --json` shows it."""
     return {
         **asdict(view.record),
         "state": view.state.value,

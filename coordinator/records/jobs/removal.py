@@ -25,7 +25,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
 _SWEEP_PARTS = 20
-"""A sweep works for one of so many parts of its time, so that the process keeps answering."""
+"""A sweep sleeps this many times as long as it works, so that the process keeps answering requests."""
 
 
 class JobNotEndedError(CwError):
@@ -43,7 +43,9 @@ def _stores(state_dir: Path) -> list[JobStore]:
 
 
 def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
-    """The stores of this node that know the job, whole or as trees. For a user, only as theirs."""
+    """Return this node's job stores that have a record of the job or its trees; with `uid`, only
+    that user's.
+    """
     known = [store for store in _stores(state_dir) if store.knows(job)]
     return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
 
@@ -51,7 +53,7 @@ def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore
 def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | None = None) -> bool:
     """Remove all that this node has of a job. Returns whether it had any.
 
-    :param uid: of the ordinary user who asks.
+    :param uid: the ordinary user who asks; None for root.
     :param ended_before: leave it if it ended later, in seconds since 1970.
     :raises JobNotEndedError, JobIsRestoredError, BusyError: it is in use.
     """
@@ -65,14 +67,14 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
             return False
         if operation := running_restore(state_dir, job):
             raise JobBeingRestoredError(job=job, operation=operation)
-        # The record may be that of an earlier stay here, while the only copy of a tree waits for its verdict.
+        # The record may be that of an earlier stay here, while the only copy of a tree awaits an outcome.
         if any(
             (store.folder(job) / name).exists()
             for store in locked
             for name in (PREPARED_FILE, FOOTPRINT_FILE)
         ):
             fix = f"`cw-snapshot migrate {job} --settle`, where the job was started, finishes it"
-            raise BusyError(job=job, evidence=[f"a move is not settled on this node; {fix}"])
+            raise BusyError(job=job, evidence=[f"a migration is not settled on this node; {fix}"])
         # A restored job writes to the log of its first start, which may be in another store's folder.
         if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
             raise JobNotEndedError(job=job)
@@ -82,7 +84,9 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
 
 
 def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
-    """The record goes after the logs, so that a removal that was killed can be repeated."""
+    """Delete a job's logs and then its record, in this order so that an interrupted removal can be
+    repeated.
+    """
     folder = store.folder(record.id)
     for own in [entry for entry in folder.iterdir() if entry.is_dir()]:
         if uid is None or own == Path(record.status).parent or not _belongs_to_other_user(own, uid):
@@ -95,14 +99,14 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
 
 
 def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
-    """Root may have given the id of somebody else's job to this user."""
+    """Return whether an incarnation's log is another user's. Root may have reassigned the job's id."""
     with suppress(FileNotFoundError):
         return (incarnation / "output.log").lstat().st_uid != uid
     return False
 
 
 def _end_of(record: JobRecord) -> float:
-    """When a job ended; for a lost one, its last sign of life."""
+    """Return when a job ended, or for a lost one, the time of its last sign of life."""
     times = [0.0]
     for path in (record.status, record.log, Path(record.status).parent):
         with suppress(OSError):
@@ -111,7 +115,10 @@ def _end_of(record: JobRecord) -> float:
 
 
 def answer(node: str, settings: Settings, question: Mapping[str, Any]) -> dict[str, bool]:
-    """The agent's topic `remove`. Question: `job`; `who`, added by the agent. Answer: `removed`."""
+    """Remove a job from this node, for the agent's topic `remove`.
+
+    The request has `job`, and `who`, which the agent adds. The response has `removed`.
+    """
     job, uid = question["job"], caller_context.ordinary_uid(question["who"])
     if not stores_with_job(settings.state_dir, job, uid):
         return {"removed": False}

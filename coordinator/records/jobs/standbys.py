@@ -16,28 +16,28 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 
 SAVED = "saved"
-"""File beside a job's status: `take --stop` has ended it."""
+"""The file beside a job's status file that says that `take --stop` has ended the job."""
 
 
 def process_key(pid: int, starttime: int) -> str:
-    """Names one process of this boot."""
+    """Return PID-STARTTIME, which identifies one process within this boot."""
     return f"{pid}-{starttime}"
 
 
 def builds_registry(state_dir: Path) -> Path:
-    """Where agents record their standby folders, and who needs which build of our libraries there."""
+    """Return the folder in which agents record their standby folders and the library builds in use there."""
     return state_dir / "standbys" / "builds"
 
 
 def mark_saved(record: JobRecord) -> None:
-    """Before `take --stop` kills a job, let its standby learn why."""
+    """Mark a job as saved before `take --stop` kills it, so that its standby exits with 75."""
     if record.standby:
         with suppress(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
 
 
 def container_log(folder: Path) -> Path:
-    """Write the log of an incarnation whose output goes to its container."""
+    """Write a log file that points to the container's log, where the job's output goes. Return its path."""
     path = folder / "output.log"
     path.write_text(
         "This job's output is in its container's log: `kubectl logs`, `podman logs`, or srun's.\n"
@@ -47,15 +47,15 @@ def container_log(folder: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class TargetContainer:
-    """A container that is to get one tree."""
+    """A container into which one tree is to be restored."""
 
     placeholder: Placeholder
     owner: str
     interfaces: dict[str, list[str]] | None
-    """Its addresses by interface; None if it uses its node's network."""
+    """The container's addresses by interface; None if it uses its node's network."""
     labels: dict[str, str] = field(default_factory=dict)
     ends: float | None = None
-    """As in `JobRecord`."""
+    """When the container's allocation ends, in seconds since 1970; None if that is unknown."""
 
     @property
     def key(self) -> str:
@@ -72,9 +72,11 @@ class Standby:
     node: str
     target: TargetContainer
     findings: list[dict[str, Any]] = field(default_factory=list)
-    """About a start in its container: see :mod:`start_findings`."""
+    """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
     connects_early: bool = False
-    """Its agent can set NCCL_RUNTIME_CONNECT=0. Ranks that differ in that hang, so all trees do or none."""
+    """Whether the standby's agent can set NCCL_RUNTIME_CONNECT=0. Ranks that differ in it hang, so all or
+    none set it.
+    """
 
     @classmethod
     def from_json(cls, told: Mapping[str, Any]) -> Standby:
@@ -87,7 +89,9 @@ class Standby:
 
 
 class StandbyRegistry:
-    """Every file is named after a process, and means nothing once that has exited."""
+    """The files about this node's standbys. Each is named after a process, and is void once that
+    has exited.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = state_dir / "standbys" / procfs.boot_id()
@@ -104,7 +108,7 @@ class StandbyRegistry:
 
     @contextmanager
     def announced(self, standby: Standby) -> Iterator[None]:
-        """Let others find a standby for as long as this process attends to it."""
+        """List a standby as waiting within this context, so that the job's other standbys can find it."""
         path = self._path(os.getpid(), "json")
         write_json(path, asdict(standby), durable=False)
         try:
@@ -117,7 +121,7 @@ class StandbyRegistry:
         return [Standby.from_json(told) for told in found if told and told["job"] == job]
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
-        """Leave the answer of a job's lead for a standby."""
+        """Store the decision of the job's tree 0 for a waiting standby to pick up."""
         write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 
     def pop_answer(self, key: str) -> dict[str, Any] | None:
@@ -136,6 +140,6 @@ def _process_alive(path: Path) -> bool:
 
 
 def pid_of(key: str) -> int | None:
-    """The pid in a :func:`process_key`, if that process is still running."""
+    """Return the pid in a :func:`process_key`, if that process is still running."""
     pid, starttime = map(int, key.split("-"))
     return pid if process_alive(pid, starttime, procfs.boot_id()) else None

@@ -1,4 +1,4 @@
-"""The findings of a job's start: as its record keeps them, and as a refusal (docs/guides/snapshots.md)."""
+"""The preflight findings of a job's start: their form in its record, and the refusal (docs/starting.md)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _LONGEST = 600
-"""Characters of evidence, which a job's user can make as long as they like."""
+"""The most characters of evidence that are kept. A job's user can make it arbitrarily long."""
 
 
 class StartRefusedError(CwError):
@@ -25,10 +25,10 @@ class StartRefusedError(CwError):
 
 
 def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:
-    """Findings in the form of a record.
+    """Convert findings to the form that a job's record stores.
 
     :param strict: the setting `strict_start`.
-    :raises StartRefusedError: there are some, and `strict` is set.
+    :raises StartRefusedError: there are findings, and `strict` is set.
     """
     found = [replace(one, evidence=one.evidence[:_LONGEST]) for one in merge_similar(findings)]
     if found and strict:
@@ -37,7 +37,7 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[di
 
 
 def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
-    """The findings of a record, or of another node.
+    """Parse the findings stored in a record or received from another node.
 
     :param place: the node or container, to be named in their evidence.
     """
@@ -46,7 +46,7 @@ def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Find
 
 
 def warnings(job: str, kept: Iterable[Mapping[str, Any]]) -> list[str]:
-    """One line for each finding of a record."""
+    """Return one warning line for each finding in a record."""
     loud = " IS NOT PROTECTED"
     lines = (f"warning: job {job}{loud if refusals([one]) else ''}: {one}" for one in from_record(kept))
     return [" ".join(line.split()) for line in lines]

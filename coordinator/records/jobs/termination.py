@@ -93,8 +93,10 @@ def kill_root(record: JobRecord) -> None:
 
 
 def killed_on_purpose(record: JobRecord) -> bool:
-    """Whether somebody has killed a job whose root has just died, or its cw-init. One that lives writes the
-    root's status in a moment."""
+    """Return whether a job whose root process has just died was killed, or had its cw-init killed.
+
+    Waits up to two seconds, since a living cw-init writes the root's exit status in a moment.
+    """
     deadline = time.monotonic() + _STATUS_SECONDS
     while (view := view_of(record)).state is JobState.RUNNING and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)

@@ -34,7 +34,10 @@ class JobIdTakenError(CwError):
 
 
 def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
-    """Whether a job keeps its id from an owner. It does even after its end, unless the two share it."""
+    """Return whether an existing job prevents `claimant` from using its id.
+
+    Another owner's job does so even after it has ended, unless both owners have the same right to the id.
+    """
     if isinstance(job, JobView):
         name, owner, over = job.record.id, owner_of(job.record), not job.runs
     else:
@@ -67,7 +70,7 @@ class _UserClusterJobStore(ClusterJobStore):
 
 
 class UserJobRecords(JobRecords):
-    """The jobs of one uid."""
+    """The job records of one uid. Other owners' jobs appear not to exist."""
 
     cluster: _UserClusterJobStore
 
@@ -95,7 +98,8 @@ class UserJobRecords(JobRecords):
         return [view.record.id for view in self.all()]
 
     def refuse_if_running(self, job: str) -> None:
-        """Every start and restore calls this under the job's lock.
+        """Also check that the id is not another owner's. Every start and restore calls this under the job's
+        lock.
 
         :raises JobIdTakenError: the id is another owner's: see :func:`blocks_id`.
         """
@@ -106,13 +110,16 @@ class UserJobRecords(JobRecords):
 
 
 def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
-    """The jobs of one owner that run on this node, wholly or in part."""
+    """Return the jobs of one owner that run on this node, wholly or in part."""
     stores = (JobStore(state_dir), *tree_stores(state_dir).values())
     return {v.record.id for store in stores for v in store.all_running() if owner_of(v.record) == owner}
 
 
 def user_tree_store(state_dir: Path, tree: int, uid: int | None) -> JobStore:
-    """:func:`tree_store` as a user sees it; all of it for None."""
+    """Return the :func:`tree_store` restricted to one uid's jobs, or unrestricted if `uid` is None.
+
+    :func:`tree_store` as a user sees it; all of it for None.
+    """
     return (
         tree_store(state_dir, tree) if uid is None else UserJobRecords(state_dir / "trees" / str(tree), uid)
     )

@@ -1,4 +1,6 @@
-"""Aborting or waiting for a running operation through its command, which releases the job."""
+"""Aborting a running operation, or waiting for it, through the process of its command, which
+resumes the job.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
 _EXIT_TIMEOUT = timedelta(seconds=5)
-"""A command reports and exits when its operation ends; a program that uses us as a library does not."""
+"""How long to wait for a process to exit after its operation has ended. One that uses us as a library never
+does.
+"""
 
 
 class OperationEndedError(CwError):
@@ -89,7 +93,7 @@ _STATE = {
 
 
 def describe_outcome(record: dict[str, Any]) -> str:
-    """The outcome of a finished operation, as readable text."""
+    """Return the outcome of a finished operation, as readable text."""
     if record["outcome"] == "ok":
         return "it succeeded"
     return f"{record['outcome']}, exit code {record.get('exit_code', '?')}"
@@ -97,10 +101,10 @@ def describe_outcome(record: dict[str, Any]) -> str:
 
 @contextmanager
 def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
-    """A pidfd of the command that runs an operation, and whether it runs. When it does not, the operation
-    has ended.
+    """Yield a pidfd of the command that runs an operation, and whether it runs. If not, the operation has
+    ended.
 
-    :raises OperationElsewhereError, OperationPartError, OperationDiedError: it can't be reached.
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: the command is out of reach.
     """
     record = read_record(folder)
     if is_node_part(folder.name):
@@ -126,9 +130,9 @@ def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
 
 
 def _final_record(folder: Path) -> dict[str, Any]:
-    """The record of an operation that has ended.
+    """Return the record of an operation that has ended.
 
-    :raises OperationElsewhereError, OperationDiedError: it has not, and its command is not here.
+    :raises OperationElsewhereError, OperationDiedError: it has no outcome, and its command is not here.
     """
     record = read_record(folder)
     stands = status_of(record)
@@ -146,7 +150,7 @@ def _final_record(folder: Path) -> dict[str, Any]:
 
 
 def abort(folder: Path) -> dict[str, Any]:
-    """Signal the command of an operation, wait until it has ended; returns its record.
+    """Send SIGTERM to the command of an operation, wait until the operation has ended, and return its record.
 
     :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
@@ -164,7 +168,9 @@ def abort(folder: Path) -> dict[str, Any]:
 
 
 def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
-    """Abort those of a job, and kill commands that need longer than `patience`. Returns the operations."""
+    """Abort a job's running takes and migrations, and return their ids. Commands that outlast `patience` are
+    killed.
+    """
     ended = []
     for folder in operations_by_age(state_dir):
         record = {} if is_node_part(folder.name) else read_record(folder)
@@ -186,7 +192,7 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
 
 
 def wait(folder: Path) -> dict[str, Any]:
-    """Wait until an operation has ended; returns its record.
+    """Wait until an operation has ended, and return its record.
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
     """

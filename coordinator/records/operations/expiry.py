@@ -24,18 +24,18 @@ _STARTUP_GRACE = timedelta(minutes=1)
 
 
 class OperationSummary(NamedTuple):
-    """What decides whether the record of an operation that has ended is kept."""
+    """The fields of a finished operation that decide whether its record is kept."""
 
     owner: str
-    """Empty for a node's part of an operation."""
+    """The job's owner; empty for a node's part of an operation."""
     job: str
     made_snapshot: bool
     written: int
-    """In nanoseconds since 1970. It orders the records of one second."""
+    """When the record was written, in nanoseconds since 1970. It orders the records of the same second."""
 
 
 def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX_JOBS) -> set[str]:
-    """Each job's newest record, and that of its newest snapshot, which `recover` reads.
+    """Return each job's newest record, and the record of its newest snapshot, which `recover` reads.
 
     With too many jobs, the owner who has most of them loses the oldest.
     """
@@ -60,11 +60,11 @@ def expired_records(
     keep: Callable[[str], bool],
     newest: Collection[str] = (),
 ) -> list[str]:
-    """Which records are deleted: all but the newest `most`, and those older than `longest`.
+    """Return the records to delete: all but the newest `most`, and those older than `longest`.
 
     :param names: the names of all records; names of any other form are ignored.
     :param keep: says whether to keep a record that would otherwise be deleted.
-    :param newest: records that go only by their age.
+    :param newest: records that are deleted only for their age, never for their number.
     """
     ours = sorted(name for name in names if _NAME.fullmatch(name))
     oldest = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
@@ -97,8 +97,11 @@ def _time(name: str) -> str:
 
 
 def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummary]:
-    """An index spares reading each record more than once. Its entries never change, so it needs no lock,
-    and whatever it lacks is read again."""
+    """Return the summary of each finished operation, using an index file so that each record is read only
+    once.
+
+    Summaries never change, so the index needs no lock, and whatever it lacks is read again.
+    """
     known: dict[str, OperationSummary] = {}
     with suppress(StateDamagedError, AttributeError, TypeError, ValueError):
         rows = read_json(state_dir / _INDEX).items()

@@ -17,7 +17,8 @@ EVERY = timedelta(seconds=1)
 
 
 class ProgressFile:
-    """Phase and bytes of each node. Methods are cheap and never raise, because the job is waiting.
+    """Publishes an operation's phase and each node's bytes. Methods are cheap and never raise, since the job
+    waits.
 
     The first change is written immediately. A thread writes later ones, at most once per `every`, and always
     writes the newest eventually. The file is replaced whole but not synced: nobody needs it after a power
@@ -90,7 +91,7 @@ class ProgressFile:
                 temporary.unlink(missing_ok=True)
 
     def close(self, *, remove: bool) -> None:
-        """The operation has ended.
+        """Stop the writing thread, because the operation has ended.
 
         :param remove: also delete the file, because the record has everything.
         """

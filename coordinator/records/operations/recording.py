@@ -38,18 +38,18 @@ from cw_snapshot.snapshot.kernel import procfs
 
 @dataclass(slots=True)
 class Operation:
-    """One take or restore under way."""
+    """A take, restore or migration in progress, and the handle through which it updates its record."""
 
     id: str
     kind: str
     job: str
     folder: Path
-    """Holds the record, and the logs after a failure."""
+    """The folder with the operation's record, and with its logs after a failure."""
     result: dict[str, Any] = field(default_factory=dict)
     unwritten: str = ""
     """Why the record of the outcome could not be written; empty when it was."""
     failure: BaseException | None = None
-    """For the audit trail: what a node's part reported to the coordinator instead of raising it."""
+    """An error that a node's part reported to the coordinator instead of raising it, for the audit trail."""
     node: str = field(default_factory=host)
     """The node of a single-node operation."""
     _progress: ProgressFile = field(init=False)
@@ -104,7 +104,7 @@ def open_log(path: Path) -> BinaryIO:
 
 
 def new_operation_id(kind: str) -> str:
-    """Name of a new operation: the time plus a random suffix."""
+    """Return the id of a new operation: the time, the kind and a random suffix."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{kind}-{secrets.token_hex(4)}"
 
 
@@ -194,7 +194,7 @@ def _recorded(
 
 
 def _exit_code(error: BaseException) -> int:
-    """The command's exit code."""
+    """Return the command's exit code."""
     if isinstance(error, CwError):
         return int(error.exit_code)
     return int(ExitCode.ABORTED if isinstance(error, KeyboardInterrupt) else ExitCode.INTERNAL)

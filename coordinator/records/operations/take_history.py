@@ -27,24 +27,26 @@ _LARGEST_FACTOR = 2.0
 
 @dataclass(frozen=True, slots=True)
 class PastTake:
-    """One take that succeeded."""
+    """The measurements of one successful take."""
 
     job: str
     repository: str
     seen_bytes: int
     stored_bytes: int
     store_seconds: float
-    """From the end of the pause to the commit."""
+    """The seconds from the end of the pause to the commit."""
     pause_ratio: float | None
     """The actual pause relative to the model's prediction, before any correction from history."""
     gpu_pace: float | None = None
-    """Seconds that a byte of GPU memory took to the host and back."""
+    """The seconds per byte that copying GPU memory to the host and back took."""
     nccl_seconds: float | None = None
-    """From the freeze of NCCL's calls to the GPU lock, and from the release until its ranks are connected."""
+    """NCCL's part of the pause: from blocking its calls to the GPU lock, plus from the release until it
+    reconnected.
+    """
 
 
 def past_takes(state_dir: Path) -> Iterator[PastTake]:
-    """Takes that succeeded on this node, newest first."""
+    """Yield the takes that succeeded on this node, newest first."""
     folder = state_dir / "operations"
     names = sorted((p.name for p in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
     for name in names[:_MAX_RECORDS]:
@@ -101,9 +103,9 @@ def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
 
 
 def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> MeasuredRates:
-    """What to expect of the next take of `job` into `repository`.
+    """Predict the throughput and pause factor of the next take of `job` into `repository`.
 
-    :param takes: newest first.
+    :param takes: this node's earlier takes, newest first.
     """
     of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][
         :_MEDIAN_TAKES
