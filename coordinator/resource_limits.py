@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.errors import CwError, ExitCode
 
 _MIN_DESCRIPTORS = 1024
@@ -49,7 +50,7 @@ def forbid_core_dumps() -> None:
     execve(2) resets the dumpable flag but keeps the limit. The hard limit stays, for jobs.
     """
     global _callers_core
-    ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
+    LIBC.prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
     _callers_core, hard = resource.getrlimit(resource.RLIMIT_CORE)
     resource.setrlimit(resource.RLIMIT_CORE, (_NO_CORE if hard else 0, hard))
 

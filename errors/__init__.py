@@ -6,7 +6,7 @@ user reads; see :class:`CwError`.
 Internal: the public API is what `cw_snapshot` itself exports.
 """
 
-from cw_snapshot.errors import missing_calls
+from cw_snapshot._system import missing_calls
 from cw_snapshot.errors.base import (
     CwError,
     ExitCode,

@@ -22,5 +22,5 @@ for file in Path(errors.__file__).parents[1].rglob("*.py"):
             if hasattr(loaded, "__path__"):
                 importlib.import_module(f"{module}.{name}")
             else:
-                missing.append(f"{file} uses {module}.{name}: see errors/missing_calls.py")
+                missing.append(f"{file} uses {module}.{name}: see _system/missing_calls.py")
 sys.exit("\n".join(missing) or 0)

@@ -12,13 +12,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
+from cw_snapshot._system.libc import CLONE_NEWNET, LIBC
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.pages import Bytes
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_CLONE_NEWNET = 0x40000000
 
 
 def enter_empty_network() -> None:
@@ -27,8 +26,7 @@ def enter_empty_network() -> None:
 
     :raises OSError: it is not allowed.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(_CLONE_NEWNET) != 0:
+    if LIBC.unshare(CLONE_NEWNET) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), "a new network namespace")
 

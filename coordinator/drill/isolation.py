@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from enum import Enum
 from pathlib import Path
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.mounts import Mount, visible_to
 from cw_snapshot.snapshot.native import tool
@@ -110,7 +111,7 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
         # The layers keep it alive; its mount point would block removal of the folder.
-        ctypes.CDLL(None).umount2(os.fsencode(upper), _MNT_DETACH)
+        LIBC.umount2(os.fsencode(upper), _MNT_DETACH)
     return covers
 
 
@@ -138,9 +139,8 @@ def _protect(place: str, source: str, layer: str) -> MountProtection:
 
 
 def _mount(source: str | None, target: str, kind: str | None, flags: int, options: str = "") -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
     words = [None if word is None else os.fsencode(word) for word in (source, target, kind)]
-    if libc.mount(*words, ctypes.c_ulong(flags), os.fsencode(options)) != 0:
+    if LIBC.mount(*words, ctypes.c_ulong(flags), os.fsencode(options)) != 0:
         raise NotIsolatedError(why=f"{target}: {os.strerror(ctypes.get_errno())}")
 
 

@@ -12,7 +12,6 @@ The command re-executes itself in new pid and mount namespaces, so its exit kill
 
 from __future__ import annotations
 
-import ctypes
 import os
 import secrets
 import shutil
@@ -26,6 +25,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import CLONE_NEWNS, LIBC
 from cw_snapshot.coordinator.drill.host_store import HostNetworkBackend, enter_empty_network
 from cw_snapshot.coordinator.drill.isolation import (
     MountProtection,
@@ -54,7 +54,6 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 _MIB = 1 << 20
-_CLONE_NEWNS = 0x20000
 _SHARE = 0.8
 """A share of the available memory: the original job may still run and grow."""
 _STORE_THREADS = 4
@@ -128,7 +127,7 @@ def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> It
     """Write the audit lines from a thread that keeps today's mounts: what the others write will not stay."""
     line = audit.on_repository(settings, "drill", repository, ref)
     with ThreadPoolExecutor(1) as outside, ExitStack() as end:
-        if outside.submit(ctypes.CDLL(None).unshare, _CLONE_NEWNS).result():
+        if outside.submit(LIBC.unshare, CLONE_NEWNS).result():
             raise NotIsolatedError(why="no mount namespace can be made")
         outside.submit(line.__enter__).result()
         end.push(lambda *failure: outside.submit(line.__exit__, *failure).result())

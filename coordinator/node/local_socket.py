@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from cw_snapshot._system.libc import LIBC, check, setns
 from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, check_parents, other_writers
 from cw_snapshot.errors import CwError, ExitCode
@@ -104,9 +105,11 @@ def peer_of(connection: socket.socket) -> SocketPeer:
 def _groups(connection: socket.socket) -> tuple[int, ...]:
     """By ctypes, because Python's getsockopt has room for only 256."""
     groups = (ctypes.c_uint32 * os.sysconf("SC_NGROUPS_MAX"))()
-    size, ask = ctypes.c_uint32(ctypes.sizeof(groups)), ctypes.CDLL(None, use_errno=True).getsockopt
-    if ask(connection.fileno(), socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)):
-        raise OSError(ctypes.get_errno(), "SO_PEERGROUPS")
+    size = ctypes.c_uint32(ctypes.sizeof(groups))
+    failed = LIBC.getsockopt(
+        connection.fileno(), socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)
+    )
+    check(failed, "SO_PEERGROUPS")
     return tuple(groups[: size.value // ctypes.sizeof(ctypes.c_uint32)])
 
 
@@ -132,8 +135,7 @@ def _other_end(connection: socket.socket) -> int:
     network namespace, to which both ends belong (net/unix/af_unix.c, unix_stream_connect)."""
     space = fcntl.ioctl(connection, _SIOCGSKNS)
     try:
-        if ctypes.CDLL(None, use_errno=True).setns(space, 0):
-            raise OSError(ctypes.get_errno(), "setns")
+        setns(space)
     finally:
         os.close(space)
     sock_diag, by_family, request, show_peer, peer = 4, 20, 1, 4, 2
@@ -194,7 +196,7 @@ def _accept(
 
 def die_with(parent: int, death: int) -> None:
     """Get a signal when the thread that started this process ends (prctl(2))."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(death))
+    LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(death))
     if os.getppid() != parent:
         os._exit(1)
 

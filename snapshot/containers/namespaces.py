@@ -7,7 +7,6 @@ stays outside (docs/internals/containers.md).
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import weakref
@@ -16,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cw_snapshot._system.libc import enter_mount_namespace
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
@@ -29,7 +29,6 @@ from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 REQUIRED_PRIVILEGES = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
 """What a container needs for cw-snapshot to work inside."""
 
-_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
 _NS_GET_USERNS, _NS_GET_OWNER_UID = 0xB701, 0xB704
 """ioctl_nsfs(2)."""
 _HOST_PIDS = 0xEFFFFFFC
@@ -178,10 +177,8 @@ class MountNamespace(Namespace):
 
         The calling thread stays in the namespace (setns(2)): it must import nothing, and end afterwards.
         """
-        libc = ctypes.CDLL(None, use_errno=True)
         thread = _close_later(opened, os.open(PROC / "thread-self", os.O_PATH))
-        if libc.unshare(_CLONE_FS) or libc.setns(self._fd, _CLONE_NEWNS):
-            raise OSError(ctypes.get_errno(), "setns failed")
+        enter_mount_namespace(self._fd)
         root = _close_later(opened, os.open("/", os.O_PATH))
         return root, _close_later(opened, os.open("mountinfo", os.O_RDONLY, dir_fd=thread))
 

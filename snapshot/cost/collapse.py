@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.cost.tree_size import HUGE_BYTES, is_anonymous
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs
@@ -40,8 +41,6 @@ LEAST_PAGES = _PAGES * 3 // 4
 """The fewest pages a range must have, so that collapsing grows it by at most a third."""
 SECONDS_OF_RANGE = 0.0053
 """2 GiB took 5.5 s."""
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class _IoVec(ctypes.Structure):
@@ -145,7 +144,7 @@ def _of_process(pid: int) -> list[CollapseCandidate]:
 def _collapse_range(pidfd: int, start: int) -> int:
     """0 or an error number."""
     vector = _IoVec(start, HUGE_BYTES)
-    done = _libc.syscall(
+    done = LIBC.syscall(
         ctypes.c_long(_PROCESS_MADVISE),
         ctypes.c_int(pidfd),
         ctypes.byref(vector),

@@ -11,13 +11,13 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.descriptors import table
 from cw_snapshot.snapshot.descriptors.table import DescriptorInfo, DescriptorType
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-_LIBC = ctypes.CDLL(None)
 _GONE = (FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError)
 _PIDFD = re.compile(r"^flags:\s*(\d+)$.*^Pid:\s*(-?\d+)$", re.MULTILINE | re.DOTALL)
 _WRITE_LEASE = re.compile(r"^lock:.* LEASE +ACTIVE +WRITE ", re.MULTILINE)
@@ -108,5 +108,5 @@ class _Classifier:
 def _file_system_magic(path: str) -> int:
     """f_type, the first field of `struct statfs`, which os.statvfs leaves out; 0 on failure."""
     answer = (ctypes.c_long * 32)()
-    _LIBC.statfs(os.fsencode(path), answer)
+    LIBC.statfs(os.fsencode(path), answer)
     return int(answer[0])

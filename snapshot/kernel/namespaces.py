@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Literal
+
+from cw_snapshot._system.libc import setns
 
 _FLAGS = {"net": 0x40000000, "ipc": 0x08000000, "cgroup": 0x02000000}
 """linux/sched.h: the kinds that one thread of several can enter and leave."""
@@ -31,5 +32,7 @@ def in_namespace(kind: Literal["net", "ipc", "cgroup"], path: Path) -> Iterator[
 
 
 def _enter(kind: str, space: BinaryIO) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _FLAGS[kind]):
-        raise OSError(ctypes.get_errno(), f"the {kind} namespace can't be entered")
+    try:
+        setns(space.fileno(), _FLAGS[kind])
+    except OSError as error:
+        raise OSError(error.errno, f"the {kind} namespace can't be entered") from None

@@ -5,7 +5,6 @@ Every function raises :class:`ProcessGoneError` when the process has exited mean
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 from collections.abc import Iterator
@@ -14,12 +13,11 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from cw_snapshot._system.libc import pidfd_getfd
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 PROC = Path("/proc")
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_PIDFD_GETFD = 438
 _READ_BYTES = 1 << 14
 _TICKS = os.sysconf("SC_CLK_TCK")
 PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
@@ -269,9 +267,7 @@ def copy_descriptor(pid: int, fd: int) -> int:
     """A duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
     process = os.pidfd_open(pid)
     try:
-        if (copy := int(_LIBC.syscall(_PIDFD_GETFD, process, fd, 0))) < 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-        return copy
+        return pidfd_getfd(process, fd)
     finally:
         os.close(process)
 

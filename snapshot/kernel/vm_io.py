@@ -18,6 +18,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from cw_snapshot._system.libc import LIBC
+
 Buffer = bytes | bytearray | memoryview
 
 Piece = tuple[int, Buffer]
@@ -26,10 +28,8 @@ Piece = tuple[int, Buffer]
 MOST_PARTS = 1024
 """IOV_MAX."""
 
-_libc = ctypes.CDLL(None, use_errno=True)
 
-
-_writev = _libc.process_vm_writev
+_writev = LIBC.process_vm_writev
 _writev.argtypes = (
     ctypes.c_int,
     *2 * (ctypes.c_void_p, ctypes.c_ulong),

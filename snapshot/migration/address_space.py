@@ -13,6 +13,7 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
@@ -24,7 +25,7 @@ from cw_snapshot.snapshot.migration.sender import BatchPacker
 _MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
 _KERNEL_MAPPINGS = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
 
-_readv = ctypes.CDLL(None).process_vm_readv
+_readv = LIBC.process_vm_readv
 _readv.argtypes = (ctypes.c_int, *2 * (ctypes.c_void_p, ctypes.c_ulong), ctypes.c_ulong)
 _readv.restype = ctypes.c_ssize_t
 

@@ -9,10 +9,10 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor, copy_descriptor
 
-_LIBC = ctypes.CDLL(None)
 _MPTCP = 262
 _TCP_CLOSE = 7
 
@@ -60,5 +60,5 @@ def _option(fd: int, level: int, name: int, size: int = 4) -> int | None:
     """Read a socket option without a socket object: creating one can set O_NONBLOCK, which the job's
     descriptor shares."""
     value = ctypes.c_int()
-    failed = _LIBC.getsockopt(fd, level, name, ctypes.byref(value), ctypes.byref(ctypes.c_uint(size)))
+    failed = LIBC.getsockopt(fd, level, name, ctypes.byref(value), ctypes.byref(ctypes.c_uint(size)))
     return None if failed else value.value

@@ -5,7 +5,6 @@ docs/internals/containers.md has the steps and their reasons.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import socket
@@ -15,6 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import pidfd_getfd
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.containers import confinement, mount_checks, preflight_checks
@@ -39,8 +39,6 @@ from cw_snapshot.snapshot.runtimes import lookup
 from cw_snapshot.snapshot.tuning import inherited
 
 _JOINED = ("ipc", "uts", "net", "cgroup", "pid")
-_PIDFD_GETFD = 438
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class PlaceholderUnusableError(CwError):
@@ -283,11 +281,11 @@ def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> Res
 
 def _copy_descriptor(process: int, fd: int) -> int:
     """A copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
-    copy: int = _LIBC.syscall(_PIDFD_GETFD, process, fd, 0)
-    if copy >= 0:
-        return copy
-    if (number := ctypes.get_errno()) != errno.EBADF:
-        raise OSError(number, os.strerror(number))
+    try:
+        return pidfd_getfd(process, fd)
+    except OSError as error:
+        if error.errno != errno.EBADF:
+            raise
     return os.open(os.devnull, os.O_RDWR)
 
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC, enter_mount_namespace
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute
@@ -34,7 +35,7 @@ from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
 _REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
-_MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD, _CLONE_FS = 442, 0x200000, 0x8000, -100, 0x200
+_MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD = 442, 0x200000, 0x8000, -100
 
 
 class RestoreNeedsRootError(CwError):
@@ -130,7 +131,7 @@ def _symlinks_banned(pid: int) -> Iterator[None]:
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
     always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
     with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
-        inside.submit(_enter, space.fileno()).result()
+        inside.submit(enter_mount_namespace, space.fileno()).result()
         inside.submit(_set_links, b"/", False, _AT_RECURSIVE).result()
         inside.submit(_set_links, b"/proc", True).result()
         yield
@@ -139,15 +140,8 @@ def _symlinks_banned(pid: int) -> Iterator[None]:
             inside.submit(_set_links, mount, False).result()
 
 
-def _enter(space: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(_CLONE_FS) or libc.setns(space, 0):
-        raise OSError(ctypes.get_errno(), f"setns: {os.strerror(ctypes.get_errno())}")
-
-
 def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:
     change = struct.pack("QQ16x", *((0, _NOSYMFOLLOW) if followed else (_NOSYMFOLLOW, 0)))
-    call = ctypes.CDLL(None, use_errno=True).syscall
-    if call(_MOUNT_SETATTR, _AT_FDCWD, mount, flags, change, ctypes.c_size_t(len(change))):
+    if LIBC.syscall(_MOUNT_SETATTR, _AT_FDCWD, mount, flags, change, ctypes.c_size_t(len(change))):
         why = os.strerror(ctypes.get_errno())
         raise RestoreNeedsRootError(evidence=[f"mount_setattr(2), which needs Linux 5.14: {why}"])

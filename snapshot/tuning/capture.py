@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
@@ -32,7 +33,6 @@ _SMALL = 64 << 20
 _READER_THREADS = 8
 IOPRIO_OF_THREAD = 1
 """IOPRIO_WHO_PROCESS."""
-_LIBC = ctypes.CDLL(None)
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ def _number(tid: int, name: str, base: int) -> int | None:
 
 
 def _thread(tid: int, policy: NumaPolicy | None) -> ThreadTuning:
-    priority = _LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
+    priority = LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
     slack = _number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
     return ThreadTuning((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
 
@@ -124,7 +124,7 @@ class TuningCapture:
             seen, masks = self._seen.setdefault(member, _ProcessSample()), self._masks.setdefault(member, {})
             with suppress(*_GONE):
                 for tid in procfs.thread_ids(member.pid):
-                    if not _LIBC.sched_getaffinity(tid, len(mask), mask):
+                    if not LIBC.sched_getaffinity(tid, len(mask), mask):
                         if tid not in seen.threads:
                             seen.threads[tid] = self._new_thread(member, tid)
                         masks[tid] = mask.raw

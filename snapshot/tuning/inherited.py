@@ -6,7 +6,6 @@ sets them (criu_cow_c/init/init_identity.c).
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import resource
@@ -15,6 +14,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.tuning import numa_policies
@@ -111,7 +111,7 @@ def of_process(pid: int) -> InheritedSettings:
     return InheritedSettings(
         oom_score_adj=number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
         coredump_filter=number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
-        io_priority=max(0, ctypes.CDLL(None).syscall(call_number("ioprio_get"), 1, pid)),
+        io_priority=max(0, LIBC.syscall(call_number("ioprio_get"), 1, pid)),
         timer_slack=number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
         loginuid=number("loginuid", 10, _NO_LOGIN),
         ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SIGNALS_SET_BY_US),

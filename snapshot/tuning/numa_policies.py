@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.tuning.allocations import parse_id_list
 from cw_snapshot.snapshot.tuning.records import MAX_NUMA_NODES, NumaPolicy
@@ -21,7 +22,6 @@ _LINE = re.compile(
     rf"([0-9a-f]+) ({'|'.join(map(re.escape, reversed(_MODES)))})(?:=([a-z|]+))?(?::([0-9,-]+))?(?:\s|$)"
 )
 _PAST_POLICY = re.compile(rb"\w+ .*(\n|(?<!weighted) [^(])")
-_LIBC = ctypes.CDLL(None)
 _Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 
@@ -66,10 +66,10 @@ def thread_policy(policy: NumaPolicy) -> Iterator[None]:
     """Meanwhile the calling thread has this policy, if the kernel lets it."""
     mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MAX_NUMA_NODES + 1)
     get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
-    known = not _LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
-    changed = known and not _LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
+    known = not LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
+    changed = known and not LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
     try:
         yield
     finally:
         if changed:
-            _LIBC.syscall(put, mode, nodes, size)
+            LIBC.syscall(put, mode, nodes, size)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import struct
 from bisect import bisect_right
@@ -14,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import injected_calls, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number, sve_bits
@@ -25,7 +25,6 @@ from cw_snapshot.snapshot.tuning.capture import IOPRIO_OF_THREAD
 from cw_snapshot.snapshot.tuning.records import NumaPolicy, ProcessTuning, ThreadTuning, Tuning
 
 WritePieces = Callable[[int, Sequence[Piece]], None]
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class RestoredTuning:
@@ -164,8 +163,7 @@ def _write_proc_file(tid: int, name: str, value: int) -> None:
 
 
 def _set_io_priority(tid: int, priority: int) -> None:
-    if _LIBC.syscall(call_number("ioprio_set"), IOPRIO_OF_THREAD, tid, priority):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    check(LIBC.syscall(call_number("ioprio_set"), IOPRIO_OF_THREAD, tid, priority))
 
 
 def _calls(

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.netns import network_of
@@ -18,7 +19,6 @@ from cw_snapshot.snapshot.tuning.records import TcpOptions
 _TCP_NOTSENT_LOWAT = 25
 """linux/tcp.h. The bundle's Python lacks it."""
 
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _NAME_BYTES = 16
 """TCP_CA_NAME_MAX."""
 
@@ -36,7 +36,7 @@ def _borrowed(pid: int, fd: int) -> Iterator[int]:
 def _get(fd: int, name: int) -> bytes:
     """Empty unless it is a TCP socket."""
     value, size = ctypes.create_string_buffer(_NAME_BYTES), ctypes.c_uint(_NAME_BYTES)
-    failed = _LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
+    failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
     return b"" if failed else value.raw[: size.value]
 
 
@@ -102,5 +102,4 @@ def apply(pid: int, options: TcpOptions) -> None:
 
 
 def _set(fd: int, name: int, value: bytes) -> None:
-    if _LIBC.setsockopt(fd, socket.SOL_TCP, name, value, len(value)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    check(LIBC.setsockopt(fd, socket.SOL_TCP, name, value, len(value)))

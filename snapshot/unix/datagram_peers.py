@@ -8,7 +8,6 @@ collector stops.
 from __future__ import annotations
 
 import ctypes
-import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials
@@ -100,13 +100,11 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
 
 def _limit_capabilities(allowed: Sequence[int]) -> None:
     """For this thread. A container's root has our uid, but not our capabilities."""
-    libc = ctypes.CDLL(None, use_errno=True)
     header = ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
     sets = ctypes.create_string_buffer(_CAPABILITIES.size)
-    failed = libc.capget(header, sets)
+    check(LIBC.capget(header, sets))
     words = list(_CAPABILITIES.unpack(sets.raw))
     low, high, *_ = (*allowed, 0, 0)
     words[0] &= low
     words[3] &= high
-    if failed or libc.capset(header, _CAPABILITIES.pack(*words)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    check(LIBC.capset(header, _CAPABILITIES.pack(*words)))

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 from collections.abc import Iterator, Mapping
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.files.access.owner import DeniedError, OwnerAccess
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _WATCH = re.compile(r"^inotify wd:([0-9a-f]+) (ino:\S+ sdev:\S+)", re.MULTILINE)
 _IN_DELETE_SELF = 0x400
 
@@ -25,17 +24,16 @@ def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]
     :param paths: by watch descriptor.
     """
     with as_ourselves():  # it would count against the owner's limits
-        if (ours := _LIBC.inotify_init1(os.O_CLOEXEC)) < 0:
-            raise OSError(ctypes.get_errno(), f"inotify_init1: {os.strerror(ctypes.get_errno())}")
+        ours = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")
     try:
         for number, file in _WATCH.findall(fdinfo):
             if not (path := paths.get(int(number, 16))):
                 continue
             try:
                 with access.hold(path, os.R_OK) as held, as_ourselves():
-                    watch = _LIBC.inotify_add_watch(ours, os.fsencode(held.path), _IN_DELETE_SELF)
+                    watch = LIBC.inotify_add_watch(ours, os.fsencode(held.path), _IN_DELETE_SELF)
                     same = f" {file} " in procfs.fdinfo(os.getpid(), ours)
-                    _LIBC.inotify_rm_watch(ours, watch)
+                    LIBC.inotify_rm_watch(ours, watch)
             except DeniedError as denied:
                 yield f"{path}: {denied}"
                 continue

@@ -8,7 +8,6 @@ in criu's cache of such paths (criu/irmap.c).
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 import secrets
@@ -23,6 +22,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -33,7 +33,6 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.procfs import PROC, OpenDescriptor, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
-_LIBC = ctypes.CDLL(None)
 _WATCH = re.compile(
     r"^inotify wd:\S+ ino:([0-9a-f]+) sdev:([0-9a-f]+) "
     r"(?:.*fhandle-type:([0-9a-f]{1,8}) f_handle:((?:[0-9a-f]{2})+))?",
@@ -97,7 +96,7 @@ class _MountView:
         for point in self.mounts_of(watch) if watch.handle else ():
             with suppress(OSError), open_path(point, self._root) as top:
                 mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
-                fd = _LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
+                fd = LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
                 os.close(mount)
                 if fd >= 0:
                     try:

@@ -21,6 +21,7 @@ from enum import StrEnum
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute, is_volatile
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -194,7 +195,7 @@ def birth_time(file: Path | PathHandle) -> float | None:
     """A file's creation time in seconds since 1970; None if the file system does not report it."""
     buffer = ctypes.create_string_buffer(256)
     at, name = (file.fd, b"") if isinstance(file, PathHandle) else (_AT_FDCWD, os.fsencode(file))
-    if ctypes.CDLL(None).statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+    if LIBC.statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
     return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None

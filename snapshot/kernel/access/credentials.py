@@ -18,12 +18,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import architecture
 from cw_snapshot.snapshot.kernel.access import rights
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 _T = TypeVar("_T")
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _SETRESUID, _SETRESGID, _SETGROUPS = (147, 149, 159) if architecture.ARM else (117, 119, 116)
 _FACCESSAT2, _AT_EACCESS, _AT_EMPTY_PATH = 439, 0x200, 0x1000
 _CAPABILITY_VERSION, _WORD = 0x20080522, 32
@@ -77,7 +77,7 @@ def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
         return work()
 
     def demoted() -> _T:
-        _check(_LIBC.syscall(_SETGROUPS, len(who.groups), (ctypes.c_uint * len(who.groups))(*who.groups)))
+        _check(LIBC.syscall(_SETGROUPS, len(who.groups), (ctypes.c_uint * len(who.groups))(*who.groups)))
         _become(who)
         return work()
 
@@ -105,8 +105,8 @@ def as_ourselves() -> Iterator[None]:
 
 def _become(who: Credentials) -> None:
     _set_effective(-1)
-    _check(_LIBC.syscall(_SETRESGID, -1, ctypes.c_uint(who.gid), -1))
-    _check(_LIBC.syscall(_SETRESUID, -1, ctypes.c_uint(who.uid), -1))  # /proc/sys goes by the effective uid
+    _check(LIBC.syscall(_SETRESGID, -1, ctypes.c_uint(who.gid), -1))
+    _check(LIBC.syscall(_SETRESUID, -1, ctypes.c_uint(who.uid), -1))  # /proc/sys goes by the effective uid
     _set_effective(who.capabilities)
     _thread.who = who
 
@@ -114,15 +114,13 @@ def _become(who: Credentials) -> None:
 def _set_effective(capabilities: int) -> None:
     """As far as they are permitted to us. Two words each of effective, permitted, inheritable (capget(2))."""
     header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
-    _check(_LIBC.capget(header, sets))
+    _check(LIBC.capget(header, sets))
     sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD
-    _check(_LIBC.capset(header, sets))
+    _check(LIBC.capset(header, sets))
 
 
 def _check(result: int) -> None:
-    if result:
-        why = f"acting as a job's owner needs CAP_SETUID and CAP_SETGID: {os.strerror(ctypes.get_errno())}"
-        raise OSError(ctypes.get_errno(), why)
+    check(result, "acting as a job's owner needs CAP_SETUID and CAP_SETGID")
 
 
 def check_access(fd: int, wanted: int) -> None:
@@ -131,7 +129,7 @@ def check_access(fd: int, wanted: int) -> None:
 
     :param wanted: os.R_OK, os.W_OK and os.X_OK.
     """
-    if not wanted or not _LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
+    if not wanted or not LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
         return
     if (number := ctypes.get_errno()) != errno.ENOSYS:
         raise OSError(number, os.strerror(number))

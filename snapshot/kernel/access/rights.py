@@ -14,6 +14,7 @@ from datetime import timedelta
 from itertools import count
 from time import monotonic, sleep
 
+from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import procfs
 
 SETGID, SETUID, SYS_PTRACE = 1 << 6, 1 << 7, 1 << 19
@@ -25,7 +26,6 @@ _INSTRUCTION_BYTES, _MOST_INSTRUCTIONS = 8, 4096
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
 _UNLIMITED = (1 << 64) - 1
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,4 @@ def _read_filters(pid: int, limit: timedelta) -> Iterator[bytes]:
 
 
 def _ptrace(request: int, pid: int, address: int = 0, data: int = 0) -> int:
-    result: int = _LIBC.ptrace(request, pid, ctypes.c_ulong(address), ctypes.c_ulong(data))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+    return check(LIBC.ptrace(request, pid, ctypes.c_ulong(address), ctypes.c_ulong(data)))

@@ -16,10 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel import architecture, procfs
 
 _T = TypeVar("_T")
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _OPENAT2 = 437
 _SETGROUPS = 159 if architecture.ARM else 116
 """glibc's wrapper would change all threads (nptl(7))."""
@@ -72,7 +72,7 @@ def pid_inside(root: Root) -> int:
 def open_beneath(folder: int, path: str, flags: int) -> int:
     """Open a relative path without following a link (ELOOP) or leaving the folder or its mount (EXDEV)."""
     how = struct.pack("=QQQ", flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0, _CONFINED)
-    fd: int = _LIBC.syscall(_OPENAT2, folder, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+    fd: int = LIBC.syscall(_OPENAT2, folder, os.fsencode(path), how, ctypes.c_size_t(len(how)))
     if fd < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
     return fd
@@ -98,7 +98,7 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
 
 def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
     """Give this thread a user's file permissions, for good."""
-    failed = _LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
+    failed = LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
     _set_ids(uid, gid)
     if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
         raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
@@ -106,4 +106,4 @@ def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
 
 def _set_ids(uid: int, gid: int) -> tuple[int, int]:
     """Set this thread's ids for file access, and return the former ones."""
-    return _LIBC.setfsuid(uid) & 0xFFFFFFFF, _LIBC.setfsgid(gid) & 0xFFFFFFFF
+    return LIBC.setfsuid(uid) & 0xFFFFFFFF, LIBC.setfsgid(gid) & 0xFFFFFFFF

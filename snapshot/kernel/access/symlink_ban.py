@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import struct
 from concurrent.futures import ThreadPoolExecutor
 
+from cw_snapshot._system.libc import LIBC, check, enter_mount_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC
 
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
 _MOUNT_SETATTR, _NOSYMFOLLOW, _RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x100
 """mount_setattr(2), which knows this attribute since Linux 5.14."""
 
@@ -31,8 +29,7 @@ def apply(pid: int, *, ban: bool) -> None:
     """
 
     def inside(space: int) -> None:
-        """The thread stays there: it must import nothing, and end afterwards."""
-        _check(_LIBC.unshare(_CLONE_FS) or _LIBC.setns(space, _CLONE_NEWNS))
+        enter_mount_namespace(space)
         _change(b"/", _RECURSIVE, ban=ban)
         _change(b"/proc", _NOFOLLOW, ban=False)
 
@@ -42,9 +39,4 @@ def apply(pid: int, *, ban: bool) -> None:
 
 def _change(path: bytes, flags: int, *, ban: bool) -> None:
     change = struct.pack("=4Q", _NOSYMFOLLOW if ban else 0, 0 if ban else _NOSYMFOLLOW, 0, 0)
-    _check(_LIBC.syscall(_MOUNT_SETATTR, -1, path, flags, change, ctypes.c_size_t(len(change))))
-
-
-def _check(result: int) -> None:
-    if result:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    check(LIBC.syscall(_MOUNT_SETATTR, -1, path, flags, change, ctypes.c_size_t(len(change))))

@@ -7,7 +7,6 @@ can answer anything: the listener is checked, and answers are limited in time, s
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import re
@@ -21,6 +20,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.libc import setns
 from cw_snapshot.errors import CwError
 
 _ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
@@ -30,7 +30,6 @@ _MAX_ANSWER_BYTES = 4 << 20
 """Size limit of an answer in bytes: about 30,000 lanes."""
 _MAX_ANSWER_DEPTH = 8
 _UCRED = struct.Struct("iII")
-_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class PluginSilentError(CwError):
@@ -107,10 +106,10 @@ def request(
 def _exchange(pid: int, inode: str, name: str, line: str, patience: timedelta) -> dict[str, Any]:
     namespace = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if os.fstat(namespace).st_ino != Path("/proc/thread-self/ns/net").stat().st_ino and _LIBC.setns(
-            namespace, 0
-        ):
-            raise OSError(ctypes.get_errno(), "its network namespace can't be entered")
+        if os.fstat(namespace).st_ino != Path("/proc/thread-self/ns/net").stat().st_ino:
+            setns(namespace)
+    except OSError as error:
+        raise OSError(error.errno, "its network namespace can't be entered") from None
     finally:
         os.close(namespace)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:

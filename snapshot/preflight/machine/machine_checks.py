@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from cw_snapshot._system.libc import LIBC
 from cw_snapshot.errors import CwError, NativePartsMissingError
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu, find_criu, rpc
@@ -243,8 +244,7 @@ def check_forced_writes() -> Finding:
     PROC_MEM_NO_FORCE or proc_mem.force_override refuse that (tried on a page of our own)."""
     page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     address = ctypes.addressof(ctypes.c_char.from_buffer(page))
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.mprotect(ctypes.c_void_p(address), mmap.PAGESIZE, mmap.PROT_READ)
+    LIBC.mprotect(ctypes.c_void_p(address), mmap.PAGESIZE, mmap.PROT_READ)
     fd = os.open("/proc/self/mem", os.O_RDWR | os.O_CLOEXEC)
     try:
         os.pwrite(fd, b"x", address)

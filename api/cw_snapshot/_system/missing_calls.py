@@ -1,6 +1,6 @@
 """System calls that a Python built for glibc 2.17 lacks, whatever it runs on: conda's, and so the bundle's.
 
-This is here because every room, and the API, imports this package.
+`cw_snapshot.errors` calls :func:`supply`, because every other package, and the API, imports that one.
 """
 
 from __future__ import annotations
@@ -19,11 +19,10 @@ _SYS_PIDFD_OPEN = 434
 def _libc(function: str, *arguments: int | bytes | None) -> int:
     import ctypes  # late: most commands never get here
 
+    from cw_snapshot._system.libc import LIBC, check
+
     words = [ctypes.c_long(value) if isinstance(value, int) else value for value in arguments]
-    result: int = ctypes.CDLL(None, use_errno=True)[function](*words)
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+    return check(LIBC[function](*words))
 
 
 def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:

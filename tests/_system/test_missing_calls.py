@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from cw_snapshot.errors import missing_calls
+from cw_snapshot._system import missing_calls
 
 
 def test_they_behave_as_pythons_own(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,50 @@
+"""The C library, for system calls that Python does not wrap.
+
+Importing this module loads ctypes, so modules that every command imports do so late.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+LIBC = ctypes.CDLL(None, use_errno=True)
+"""Call its functions directly, and pass the result to :func:`check` where a failure is an error."""
+
+CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
+_CLONE_FS = 0x200
+_PIDFD_GETFD = 438
+"""The same number on all architectures."""
+
+
+def check(result: int, what: str = "") -> int:
+    """Return the result of a libc call, or raise OSError with this thread's errno if it is negative.
+
+    :param what: is put before the errno's text in the message.
+    """
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{what}: {os.strerror(number)}" if what else os.strerror(number))
+    return result
+
+
+def setns(fd: int, flag: int = 0) -> None:
+    """Move the calling thread into the namespace of a descriptor (setns(2)).
+
+    :param flag: the CLONE_NEW* kind that the namespace must have; 0 accepts any.
+    """
+    check(LIBC.setns(fd, flag), "setns")
+
+
+def enter_mount_namespace(fd: int) -> None:
+    """Move the calling thread into a mount namespace for good.
+
+    The thread no longer sees our files, so it must import nothing, and should end afterwards.
+    """
+    check(LIBC.unshare(_CLONE_FS), "unshare")  # threads share their root folder, which setns refuses
+    setns(fd, CLONE_NEWNS)
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Return a duplicate of another process's descriptor (pidfd_getfd(2))."""
+    return check(LIBC.syscall(_PIDFD_GETFD, pidfd, fd, 0))
