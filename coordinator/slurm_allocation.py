@@ -177,15 +177,15 @@ class AllocationEndTimes:
         so that the number of jobs does not multiply the delay of a poll.
         """
 
-    def end_time(self, labels: Mapping[str, str], told: float | None) -> float | None:
+    def end_time(self, labels: Mapping[str, str], recorded_end: float | None) -> float | None:
         """Return when a job's allocation ends, or None if it has no limit or the limit is unknown.
 
         :param labels: the job's labels.
-        :param told: the end time known at the job's start; applies until Slurm answers.
+        :param recorded_end: the end time known at the job's start; applies until Slurm answers.
         """
         job = labels.get(JOB_LABEL, "")
         if not _is_well_formed("SLURM_JOB_ID", job):
-            return told
+            return recorded_end
         now = self._clock()
         if not 0 <= now - self._minute < _SOONEST:
             self._minute, self._waited = now, 0.0
@@ -196,4 +196,4 @@ class AllocationEndTimes:
             self._waited += self._clock() - now
             left = _SOONEST if answer is None else (answer - now) * _REQUERY_FRACTION
             self._known[job] = now + min(max(left, _SOONEST), _LATEST), answer
-        return None if answer == math.inf else answer or told
+        return None if answer == math.inf else answer or recorded_end

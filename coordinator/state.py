@@ -158,6 +158,20 @@ def read_typed(path: Path, form: type[T]) -> T | None:
     return record
 
 
+@contextmanager
+def flocked(path: Path, how: int, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> Iterator[None]:
+    """Hold a flock(2) on a folder, or on a file that is opened with `flags`.
+
+    :raises BlockingIOError: `how` includes LOCK_NB, and another process holds a conflicting lock.
+    """
+    fd = os.open(path, flags, 0o600)
+    try:
+        fcntl.flock(fd, how)
+        yield
+    finally:
+        os.close(fd)
+
+
 def _lock_holder(fd: int) -> list[str]:
     """Describe the process that holds a file's flock(2), from proc_locks(5). Return [] if it is unknown."""
     file = os.fstat(fd)

@@ -13,13 +13,13 @@ import re
 import secrets
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.state import make_private_dir, write_json
+from cw_snapshot.coordinator.state import flocked, make_private_dir, write_json
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, other_writers, refuse_foreign_links
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -50,16 +50,6 @@ def _file_name(name: str, form: re.Pattern[str]) -> str:
     return name.replace("/", "_")
 
 
-@contextmanager
-def _locked(folder: Path, how: int) -> Iterator[None]:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(fd, how)
-        yield
-    finally:
-        os.close(fd)
-
-
 class NodeCache:
     """The cache of one node. Methods that write raise OSError or CwError.
 
@@ -84,7 +74,7 @@ class NodeCache:
         refuse_foreign_links(self.folder)
         if who := other_writers(make_private_dir(self.folder).lstat()):
             raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
-        with _locked(self.folder, fcntl.LOCK_EX):
+        with flocked(self.folder, fcntl.LOCK_EX):
             yield
 
     def entry(self, job: str, name: str) -> CacheEntry:
@@ -99,14 +89,14 @@ class NodeCache:
 
         :raises FileNotFoundError: no entry has the object.
         """
-        for shelf in self.entries(job):
+        for entry in self.entries(job):
             with suppress(FileNotFoundError):
-                return shelf.path(name).open("rb")
+                return entry.path(name).open("rb")
         raise FileNotFoundError(f"{name} is not in the cache")
 
     def used_bytes(self) -> int:
         """Return the bytes in use, counting hard-linked objects once."""
-        return sum({s.st_ino: s.st_size for shelf in self.entries() for _, s in shelf.files()}.values())
+        return sum({s.st_ino: s.st_size for entry in self.entries() for _, s in entry.files()}.values())
 
     def make_room(self, size: int) -> None:
         """Evict entries until `size` more bytes fit. The caller holds the cache's lock.
@@ -114,7 +104,7 @@ class NodeCache:
         Unpinned entries go first, then superseded and idle ones. Other entries are never evicted.
         """
         spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
-        spare.sort(key=lambda shelf: (shelf.pinned, shelf.name))
+        spare.sort(key=lambda entry: (entry.pinned, entry.name))
         while self.used_bytes() + size > self.limit:
             if not spare or size > self.limit:
                 raise CacheFullError(limit=self.limit >> 20)
@@ -146,19 +136,16 @@ class CacheEntry:
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """Create the entry if necessary, and protect it from removal within this context."""
-        with self._cache.locked():
-            make_private_dir(self.folder.parent)
-            fd = os.open(make_private_dir(self.folder), os.O_RDONLY | os.O_DIRECTORY)
-            fcntl.flock(fd, fcntl.LOCK_SH)
-        try:
+        with ExitStack() as held:
+            with self._cache.locked():
+                make_private_dir(self.folder.parent)
+                held.enter_context(flocked(make_private_dir(self.folder), fcntl.LOCK_SH))
             yield
-        finally:
-            os.close(fd)
 
     @property
     def busy(self) -> bool:
         """Return whether some process is within :meth:`in_use`. The caller holds the cache's lock."""
-        with suppress(BlockingIOError), _locked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
+        with suppress(BlockingIOError), flocked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
             return False
         return True
 
@@ -178,11 +165,11 @@ class CacheEntry:
 
     def link_existing(self, name: str, size: int) -> bool:
         """Hard-link an object from another entry of the same job. Return whether this entry has it now."""
-        for shelf in [self, *self._cache.entries(self.job)]:
+        for entry in [self, *self._cache.entries(self.job)]:
             with suppress(FileNotFoundError, FileExistsError):
-                if shelf.path(name).stat().st_size == size:
-                    if shelf is not self:
-                        self.path(name).hardlink_to(shelf.path(name))
+                if entry.path(name).stat().st_size == size:
+                    if entry is not self:
+                        self.path(name).hardlink_to(entry.path(name))
                     return True
         return False
 

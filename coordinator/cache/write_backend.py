@@ -38,9 +38,9 @@ class WriteBehindBackend(ForwardingBackend):
     straight to the store.
     """
 
-    def __init__(self, url: str, shelf: CacheEntry) -> None:
+    def __init__(self, url: str, entry: CacheEntry) -> None:
         super().__init__(url)
-        self._shelf = shelf
+        self._entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
         self._pool = ThreadPoolExecutor(_UPLOADERS, "cw-behind", initializer=yield_to_job)
@@ -48,7 +48,7 @@ class WriteBehindBackend(ForwardingBackend):
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
         """The errors that kept objects out of the cache."""
-        self._try_cache(lambda: self._held.enter_context(shelf.in_use()))
+        self._try_cache(lambda: self._held.enter_context(entry.in_use()))
 
     def _try_cache(self, action: Callable[[], object]) -> bool:
         try:
@@ -60,7 +60,7 @@ class WriteBehindBackend(ForwardingBackend):
         return False
 
     def put(self, name: str, data: Bytes) -> None:
-        cached = self._try_cache(lambda: self._shelf.put(name, data))
+        cached = self._try_cache(lambda: self._entry.put(name, data))
         if not cached and self._failures:  # it can be neither recoverable nor durable
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
@@ -74,10 +74,10 @@ class WriteBehindBackend(ForwardingBackend):
 
     def _read(self, name: str, digest: str) -> bytes:
         with suppress(OSError):
-            data = self._shelf.path(name).read_bytes()
+            data = self._entry.path(name).read_bytes()
             if layout.content_digest(data) == digest:
                 return data
-        raise CacheDamagedError(path=self._shelf.path(name))
+        raise CacheDamagedError(path=self._entry.path(name))
 
     def delete(self, name: str) -> None:
         def delete() -> None:
@@ -85,7 +85,7 @@ class WriteBehindBackend(ForwardingBackend):
                 self._store().delete(name)
 
         with suppress(OSError):
-            self._shelf.path(name).unlink()
+            self._entry.path(name).unlink()
         self._enqueue(delete, 0, in_order=True)
 
     def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:

@@ -162,8 +162,8 @@ class _ReportBuilder:
         except FileNotFoundError:
             self._bundle.missing[name] = "does not exist"
         except Exception as error:
-            told = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
-            self._bundle.missing[name] = self._redactor.text(told)
+            message = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
+            self._bundle.missing[name] = self._redactor.text(message)
         else:
             if value is not None:
                 self._members[name] = self._redactor.document(value)

@@ -73,11 +73,11 @@ class ClusterFileWriter:
         draft.replace(self._file)
         return version
 
-    def follow(self, tell: Callable[[str], None]) -> NoReturn:
+    def follow(self, log: Callable[[str], None]) -> NoReturn:
         """Rewrite the cluster file whenever the agents change, for ever. API server errors are logged and
         retried.
         """
-        told = ""
+        last_logged = ""
         while True:
             try:
                 version = self.refresh(time.monotonic())
@@ -85,6 +85,6 @@ class ClusterFileWriter:
                 state = f"nodes with an agent: {len(self._nodes)}"
             except KubernetesApiError as error:
                 state = str(error)
-            if state != told:
-                tell(told := state)
+            if state != last_logged:
+                log(last_logged := state)
             time.sleep(_REST.total_seconds())

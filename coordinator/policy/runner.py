@@ -12,7 +12,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.policy.timetable import StartedRun, Timetable
-from cw_snapshot.coordinator.state import make_private_dir
+from cw_snapshot.coordinator.state import flocked, make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
 
 POLL_INTERVAL = timedelta(seconds=5)
@@ -72,15 +72,12 @@ def runner_lock(state_dir: Path) -> Iterator[None]:
     :raises PolicyRunsError: another runner holds it.
     """
     path = make_private_dir(state_dir / "policy") / "lock"
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with ExitStack() as held:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            held.enter_context(flocked(path, fcntl.LOCK_EX | fcntl.LOCK_NB, os.O_RDWR | os.O_CREAT))
         except BlockingIOError as error:
             raise PolicyRunsError(state_dir=state_dir) from error
         yield
-    finally:
-        os.close(fd)
 
 
 def runner_is_active(state_dir: Path) -> bool:

@@ -98,10 +98,10 @@ def _truncate(value: Any) -> Any:
 def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
-    told = _truncate({**head, "who": origin() | identify_requester(), **fields})
-    line = json.dumps(told).encode()
+    entry = _truncate({**head, "who": origin() | identify_requester(), **fields})
+    line = json.dumps(entry).encode()
     file = settings.audit_file or settings.state_dir / "audit.jsonl"
-    append = partial(_append, denial=event == "denied", users=told["who"].get("via") in _USERS)
+    append = partial(_append, denial=event == "denied", users=entry["who"].get("via") in _USERS)
     for put, where in ((_send, settings.audit_socket), (append, str(file))):
         try:
             if where:

@@ -83,9 +83,9 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     found = _matching(whole, wanted) or _matching(kept, wanted)
     if len(found) == 1:
         return found[0]
-    told = found or (whole or kept)[-_MAX_SUGGESTIONS:]
+    suggestions = found or (whole or kept)[-_MAX_SUGGESTIONS:]
     more = f", but {len(found)} with that prefix" if found else ""
-    error = OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in told])
+    error = OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in suggestions])
     error.ambiguous = bool(found)
     raise error
 
@@ -149,12 +149,6 @@ def read_progress(folder: Path) -> dict[str, Any]:
 def read_recoverable(folder: Path) -> dict[str, Any]:
     """Return the `snapshot`, time (`at`) and `seconds` of a take that has become recoverable, or else {}."""
     return _read(folder / RECOVERABLE)
-
-
-def last_recoverable(state_dir: Path, job: str) -> dict[str, Any]:
-    """Return the same for the job's newest take that has, whether it runs, has failed or has succeeded."""
-    found = (read_recoverable(folder) for folder, record in _takes(state_dir) if record["job"] == job)
-    return next(filter(None, found), {})
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -255,7 +249,7 @@ def running_restore(state_dir: Path, job: str) -> str | None:
 def summary(folder: Path) -> dict[str, Any]:
     """Return an operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
-    stands = status_of(record)
+    status = status_of(record)
     at = read_progress(folder)
     shown = {key: value for key, value in record.items() if key not in ("schema", "settings", "result")}
     return {
@@ -269,9 +263,9 @@ def summary(folder: Path) -> dict[str, Any]:
         "exit_code": None,
         "message": None,
         **shown,
-        "standing": stands,
+        "standing": status,
         "phase": record.get("phase") or at.get("phase", ""),
-        "phase_begun": at.get("phase_begun") if stands in (RUNNING, ELSEWHERE) else None,
+        "phase_begun": at.get("phase_begun") if status in (RUNNING, ELSEWHERE) else None,
         "recoverable": read_recoverable(folder) or None,
         "progress": at.get("nodes", {}),
         "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,

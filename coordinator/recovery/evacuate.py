@@ -56,8 +56,8 @@ def evacuate(
     job = current_record(jobs, site.job(request.job), site.cluster)
     request.check(job)
     found = survey_nodes(job.id, site.cluster, site.cluster.nodes)
-    exchange = NodeReplacement(job, jobs, site.cluster, scheduler_of(job, site.settings), notes)
-    with exchange.acquire(request.sources, request.destinations, found, how.drain) as spares:
+    replacement = NodeReplacement(job, jobs, site.cluster, scheduler_of(job, site.settings), notes)
+    with replacement.acquire(request.sources, request.destinations, found, how.drain) as spares:
         try:
             report = migrate(replace(request, destinations=list(spares.values())), site, progress)
         except CwError as error:

@@ -44,7 +44,7 @@ class NodeLossReport:
     """The trees that a job has lost, and the proof that their nodes are dead."""
 
     loss: JobLoss
-    census: NodeSurvey
+    survey: NodeSurvey
     proofs: dict[str, str]
     """The proof of death for each unreachable node: `scheduler`, `assumed`, or `lease`, which holds only
     after fencing.
@@ -65,14 +65,14 @@ class FailureDetector:
     settings: Settings
     assume_dead: Collection[str]
     broken: Collection[str]
-    tell: Callable[[str], None]
+    log: Callable[[str], None]
 
     def wait_for_proof(self, limit: timedelta) -> NodeLossReport:
         """Poll until every unreachable node of the job has answered or is proven dead.
 
         :raises DeathUnprovenError: that has not happened within `limit`.
         """
-        begun, told = time.monotonic(), ""
+        begun, last_logged = time.monotonic(), ""
         while True:
             found = self._probe_nodes(time.monotonic() - begun)
             if not (open_ := [node for node in found.loss.suspects if node not in found.proofs]):
@@ -83,13 +83,15 @@ class FailureDetector:
             why = f"the scheduler does not say that it is off, and {lease}"
             why += f"; the cluster has no node {', '.join(typos)}" if typos else ""
             if time.monotonic() - begun >= limit.total_seconds():
-                evidence = [*(e.message for n, e in found.census.errors.items() if n in open_), why]
+                evidence = [*(e.message for n, e in found.survey.errors.items() if n in open_), why]
                 raise DeathUnprovenError(
                     job=self.job, nodes=", ".join(open_), options=options, evidence=evidence
                 )
-            if told != (told := f"waiting for {', '.join(open_)}: {why}. If it is off, add {options}"):
-                self.tell(told)
-            time.sleep(max(0, found.census.at + deadlines.NETWORK.total_seconds() - time.time()))
+            if last_logged != (
+                last_logged := f"waiting for {', '.join(open_)}: {why}. If it is off, add {options}"
+            ):
+                self.log(last_logged)
+            time.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - time.time()))
 
     def _probe_nodes(self, waited: float) -> NodeLossReport:
         while True:
@@ -102,20 +104,20 @@ class FailureDetector:
             if self.jobs.find(self.job) == before:  # or a migration has just ended
                 break
         lease = leases.lease_status(self.job, self.cluster) if self._has_quorum(found) else None
-        others = moving = undecided_migration_nodes(self.jobs, self.job)
-        if job is None or (is_outdated(job, found.seen) and not (moving or self.jobs.is_locked(self.job))):
+        others = migrating = undecided_migration_nodes(self.jobs, self.job)
+        if job is None or (is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))):
             # Without its record, the job may be anywhere.
             job, others = self._reconstruct(found, lease), list(self.cluster.nodes)
             off = self._powered_off_nodes(job)
         found.raise_agent_errors(job.nodes)
         loss = assess_loss(job, found.seen, found.awake, others, self.broken)
-        if not (loss.trees or (moving and loss.suspects)):
+        if not (loss.trees or (migrating and loss.suspects)):
             return NodeLossReport(JobLoss(job, [], []), found, {}, None)
         known = dict.fromkeys(self.assume_dead, "assumed") | dict.fromkeys(off, "scheduler")
         proofs = {node: known[node] for node in loss.suspects if node in known}
         if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
             lease = None  # of another run
-        if lease and _may_fence(loss, proofs, lease, waited if moving else 0):
+        if lease and _may_fence(loss, proofs, lease, waited if migrating else 0):
             proofs = dict.fromkeys(loss.suspects, BY_LEASE) | proofs
         return NodeLossReport(loss, found, proofs, lease)
 
@@ -129,7 +131,7 @@ class FailureDetector:
             try:
                 states = scheduler_of(job, self.settings).states(nodes)
             except CwError as error:  # a lease or the user may still know
-                self.tell(f"warning: {error.message}")
+                self.log(f"warning: {error.message}")
                 if error.code == "slurm-refused":
                     break
             else:

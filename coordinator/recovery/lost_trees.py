@@ -90,8 +90,8 @@ def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
     return [tree for tree, node in enumerate(loss.job.nodes) if strangers or node in loss.suspects]
 
 
-def _in_place(sighting: TreeRecord, job: ClusterJob) -> bool:
-    return job.nodes[sighting.tree : sighting.tree + 1] == [sighting.node]
+def _in_place(record: TreeRecord, job: ClusterJob) -> bool:
+    return job.nodes[record.tree : record.tree + 1] == [record.node]
 
 
 def _current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
@@ -99,11 +99,9 @@ def _current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeReco
     return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
 
 
-def _restored_since(sighting: TreeRecord, job: ClusterJob) -> bool:
+def _restored_since(record: TreeRecord, job: ClusterJob) -> bool:
     return (
-        bool(sighting.restored_from)
-        and sighting.incarnation > job.incarnation
-        and sighting.started >= job.started
+        bool(record.restored_from) and record.incarnation > job.incarnation and record.started >= job.started
     )
 
 
@@ -136,8 +134,10 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
 
     A tree that no node reports keeps the node that it had in the snapshot.
     """
-    told = newest.summary["cluster_job"]
-    job = ClusterJob(**{part.name: told[part.name] for part in fields(ClusterJob) if part.name in told})
+    recorded = newest.summary["cluster_job"]
+    job = ClusterJob(
+        **{part.name: recorded[part.name] for part in fields(ClusterJob) if part.name in recorded}
+    )
     taken = newest.created.isoformat(timespec="seconds")
     later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
     if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
@@ -147,7 +147,7 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     # A migration leaves a record on its source, so the most recently active one counts.
     ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
     # An earlier run under this id has left records too, with any number if another machine started it.
-    own = [one for one in ranked if one.runs or one.started >= told["started"]]
+    own = [one for one in ranked if one.runs or one.started >= recorded["started"]]
     found = {one.tree: one.node for one in own if one.incarnation >= job.incarnation}
     return replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[])
 

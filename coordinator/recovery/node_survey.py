@@ -44,20 +44,23 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
         answers = ask_all(
             {n: partial(c.ask, "trees", {"job": job}, deadlines.SILENCE) for n, c in clients.items()}
         )
-    told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+    answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
     return NodeSurvey(
         at,
-        [TreeRecord(node, **tree) for node, answer in told.items() for tree in answer["trees"]],
-        list(told),
-        sorted((node for node in told if told[node]["idle"]), key=lambda node: bool(told[node]["trees"])),
+        [TreeRecord(node, **tree) for node, answer in answered.items() for tree in answer["trees"]],
+        list(answered),
+        sorted(
+            (node for node in answered if answered[node]["idle"]),
+            key=lambda node: bool(answered[node]["trees"]),
+        ),
         {node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
     )
 
 
 def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
     """Return the nodes of the job's unfinished migration if its outcome is unknown, or else []."""
-    move = jobs.open_migration(job)
-    return move.nodes if move and not move.verdict else []
+    migration = jobs.open_migration(job)
+    return migration.nodes if migration and not migration.verdict else []
 
 
 def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list[str]:
@@ -66,10 +69,10 @@ def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list
 
     :raises CwError: an agent is too old.
     """
-    moving = undecided_migration_nodes(jobs, job.id)
-    found = survey_nodes(job.id, cluster, [*job.nodes, *moving])
+    migrating = undecided_migration_nodes(jobs, job.id)
+    found = survey_nodes(job.id, cluster, [*job.nodes, *migrating])
     found.raise_agent_errors(job.nodes)
-    loss = assess_loss(job, found.seen, found.awake, moving)
+    loss = assess_loss(job, found.seen, found.awake, migrating)
     if not (loss.trees or loss.suspects) or jobs.find(job.id) != job:
         return []
     # During a start, migration or restore, trees are missing for a good reason.

@@ -95,17 +95,17 @@ class Recovery:
         settings: Settings,
         cluster: Cluster,
         progress: ProgressSink,
-        tell: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._request, self._settings, self._cluster, self._progress = request, settings, cluster, progress
         self._job, self._store = request.job, JobRecords(settings.state_dir)
         self._jobs = self._store.cluster
         self._known = self._jobs.find(self._job)
-        self._coroner = FailureDetector(
-            self._job, self._jobs, cluster, settings, request.assume_dead, request.broken, tell
+        self._detector = FailureDetector(
+            self._job, self._jobs, cluster, settings, request.assume_dead, request.broken, log
         )
         self._report = RecoverReport(request.job)
-        self._watch = RecoveryTimer(self._report, cluster, request.step_pattern)
+        self._timer = RecoveryTimer(self._report, cluster, request.step_pattern)
         self._refusals: list[str] = []
         """The scheduler's errors about releasing or draining nodes. They are reported even if the recovery
         starts over.
@@ -117,7 +117,7 @@ class Recovery:
         :raises CwError: the job does not run again. Running this again is safe.
         """
         if self._request.plan_only:
-            self._recover(self._coroner.wait_for_proof(timedelta()))
+            self._recover(self._detector.wait_for_proof(timedelta()))
             return self._report
         with audit.action(self._settings, "recover", job=self._job), self._jobs.restart_lock(self._job):
             while True:
@@ -125,17 +125,17 @@ class Recovery:
                     restored = self._recover(self._detect_loss())
                     break
                 self._report = RecoverReport(self._job, notes=["another command has changed the job"])
-                self._watch.report = self._report
+                self._timer.report = self._report
         self._report.notes += self._refusals
         if restored:
-            self._watch.await_first_step(restored)
+            self._timer.await_first_step(restored)
         return self._report
 
     def _detect_loss(self) -> NodeLossReport:
-        found = self._coroner.wait_for_proof(self._request.wait)
+        found = self._detector.wait_for_proof(self._request.wait)
         if (found.loss.trees or found.loss.suspects) and self._resolve_pending_operations(found):
-            found = self._coroner.wait_for_proof(self._request.wait)
-        self._watch.lap("proof")
+            found = self._detector.wait_for_proof(self._request.wait)
+        self._timer.lap("proof")
         return found
 
     def _abort_operations(self) -> None:
@@ -155,11 +155,11 @@ class Recovery:
         before = self._jobs.find(self._job)
         self._abort_operations()
         with self._jobs.lock(self._job):
-            move = self._jobs.open_migration(self._job)
-            if move is None or move.verdict or BY_LEASE in found.proofs.values():
+            migration = self._jobs.open_migration(self._job)
+            if migration is None or migration.verdict or BY_LEASE in found.proofs.values():
                 return self._jobs.find(self._job) != before or not found.loss.suspects
-            settle(self._jobs, move, self._cluster.only(found.census.awake), assume_dead=found.proofs)
-        self._report.notes.append(f"settled the interrupted migration {move.operation}")
+            settle(self._jobs, migration, self._cluster.only(found.survey.awake), assume_dead=found.proofs)
+        self._report.notes.append(f"settled the interrupted migration {migration.operation}")
         return True
 
     def _recover(self, found: NodeLossReport) -> RestoreReport | None:
@@ -172,7 +172,7 @@ class Recovery:
                 report.notes.append(
                     f"another machine has restored it as {where}: take and migrate it from there"
                 )
-            if alone := ", ".join(one.node for one in orphaned_trees(job, found.census.seen)):
+            if alone := ", ".join(one.node for one in orphaned_trees(job, found.survey.seen)):
                 fix = f"`cw-snapshot stop {job.id}`, then restore it"
                 report.notes.append(
                     f"a part of the job has failed, and the rest still runs on {alone}: {fix}"
@@ -180,16 +180,16 @@ class Recovery:
             return None
         report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
         scheduler = scheduler_of(job, self._settings)
-        exchange = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
+        replacement = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
         with self._sources(found) as offered:
             report.notes += offered.notes
             levels = {one.commit.snapshot: one.level for one in offered.snapshots}
             commits = self._choose_snapshots(found, [one.commit for one in offered.snapshots])
-            self._watch.time_death(found)
-            self._watch.lap("choice")
-            dead, named = exchange.to_replace(self._request.broken, self._request.spares, found.census)
-            with exchange.acquire(dead, named, found.census, self._request.drain) as spares:
-                self._watch.lap("spares")
+            self._timer.time_death(found)
+            self._timer.lap("choice")
+            dead, named = replacement.to_replace(self._request.broken, self._request.spares, found.survey)
+            with replacement.acquire(dead, named, found.survey, self._request.drain) as spares:
+                self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
                 report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(nodes)]
                 commit, restored = commits[0], None
@@ -199,13 +199,13 @@ class Recovery:
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                     self._note_running(restored)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
-        self._watch.time_redone(job, commit)
+        self._timer.time_redone(job, commit)
         return restored
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
         """Yield the available snapshots. Wait longer for a slow store if the caches have none of this run."""
-        job, awake = found.loss.job, found.census.awake
+        job, awake = found.loss.job, found.survey.awake
         ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
         with ask() as offered:
             commits = [one.commit for one in offered.snapshots]
@@ -233,7 +233,7 @@ class Recovery:
     # -- ending the old incarnation -----------------------------------------------------
 
     def _kill_stale_trees(self, found: NodeLossReport) -> None:
-        trees = stale_trees(found.loss.job, found.census.seen)
+        trees = stale_trees(found.loss.job, found.survey.seen)
         did = "still runs" if self._request.plan_only else "still ran, and was killed"
         self._report.notes += [
             f"{one.node}: tree {one.tree} of incarnation {one.incarnation} {did}" for one in trees
@@ -252,7 +252,7 @@ class Recovery:
         """Kill the surviving trees and fence the unreachable ones. On return, no tree of the job runs
         anywhere.
         """
-        job, safe_at, running = found.loss.job, 0.0, self._still_running(found.census)
+        job, safe_at, running = found.loss.job, 0.0, self._still_running(found.survey)
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
             left = leases.fence(job.id, job.incarnation, self._cluster).left
@@ -262,7 +262,7 @@ class Recovery:
                 leases.fence(job.id, job.incarnation, self._cluster)
         self._kill(running)
         time.sleep(max(0.0, safe_at - time.monotonic()))
-        self._watch.lap("stop")
+        self._timer.lap("stop")
 
     def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
         """Survey the nodes again, and return the trees that still run.
@@ -314,11 +314,11 @@ class Recovery:
         self, found: NodeLossReport, commit: Commit, nodes: Sequence[str], repository: Repository
     ) -> RestoreReport:
         known = self._jobs.find(self._job)
-        everybody = {*self._cluster.nodes, *found.loss.suspects, *(known.nodes if known else ())}
+        all_nodes = {*self._cluster.nodes, *found.loss.suspects, *(known.nodes if known else ())}
         request = RestoreRequest(
             commit.ref,
             self._request.files,
-            assume_dead=sorted(everybody - set(found.census.awake)),
+            assume_dead=sorted(all_nodes - set(found.survey.awake)),
             replaces=found.loss.job,
             lease=found.lease.term if found.lease else None,
         )
@@ -337,7 +337,7 @@ class Recovery:
             time.sleep(deadlines.HURRIED_ABORT.total_seconds())
 
     def _note_running(self, restored: RestoreReport) -> None:
-        self._watch.time_running()
+        self._timer.time_running()
         report = self._report
         report.recovered, report.incarnation = True, restored.incarnation
         report.notes += restored.notes

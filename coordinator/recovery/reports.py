@@ -61,19 +61,19 @@ class RecoveryTimer:
         evidence.
         """
         job, report = found.loss.job, self.report
-        survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.census.awake}
+        survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.survey.awake}
         self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
         silent_for = found.lease.silent_for if found.lease else {}
         heard = [seconds for tree, seconds in silent_for.items() if tree in found.loss.trees]
         quiet = [
             s.quiet_for
-            for s in found.census.seen
+            for s in found.survey.seen
             if last and (s.tree, s.node) == (last.tree, job.nodes[last.tree])
         ]
         if heard:
             self._died, report.death_timed_by = found.at - max(heard), "lease"
         elif quiet and quiet[0] is not None:
-            self._died, report.death_timed_by = min(self._died, found.census.at - quiet[0]), "log"
+            self._died, report.death_timed_by = min(self._died, found.survey.at - quiet[0]), "log"
         else:
             report.death_timed_by = "command"
 

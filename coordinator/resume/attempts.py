@@ -102,7 +102,7 @@ def resume(
     repository: Repository,
     job: str,
     restore: Callable[[SnapshotRef], None],
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
     owner: str | None = None,
     *,
     strict: bool = False,
@@ -110,7 +110,7 @@ def resume(
     """Restore the newest good snapshot of a job, if there is one.
 
     :param restore: brings a job back, or raises and leaves nothing behind.
-    :param tell: receives each snapshot's failure before the next is tried.
+    :param log: receives each snapshot's failure before the next is tried.
     :param owner: the job's owner. None means the only owner that the id has had, or else root.
     :raises CwError: the job runs, or may; or another version of cw-snapshot has made a snapshot.
     :raises NotResumedError, StrictlyNotResumedError: nothing was restored, and a fresh start would lose work.
@@ -120,7 +120,7 @@ def resume(
     found, refused, dead = ResumeResult(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
     for ref in newest_good(repository, job, owner):
         try:
-            _restore_with_retries(restore, ref, tell)
+            _restore_with_retries(restore, ref, log)
         except CwError as error:
             if (
                 causing_signal(error)
@@ -151,13 +151,13 @@ def resume(
             found.failed.append(failed)
             if error.exit_code in _RESTORE_FAILED or error.code == _REPAIRABLE:
                 dead[ref] = failed
-            tell(f"{ref.snapshot} can't be restored{', and is marked' if marked else ''}: {error}")
+            log(f"{ref.snapshot} can't be restored{', and is marked' if marked else ''}: {error}")
             continue
         for bad, failed in dead.items():
             with suppress(CwError):  # the job runs, whatever becomes of the mark
                 mark_bad(repository, bad)
                 failed["marked"] = True
-                tell(f"{bad.snapshot} is marked: {ref.snapshot} was restored where it failed")
+                log(f"{bad.snapshot} is marked: {ref.snapshot} was restored where it failed")
         found.snapshot = ref.snapshot
         found.why = (
             f"{ref.snapshot} is the newest that can be restored" if found.failed else "it is the newest"
@@ -197,7 +197,7 @@ def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
 
 
 def _restore_with_retries(
-    restore: Callable[[SnapshotRef], None], ref: SnapshotRef, tell: Callable[[str], None]
+    restore: Callable[[SnapshotRef], None], ref: SnapshotRef, log: Callable[[str], None]
 ) -> None:
     for _ in range(_TRIES - 1):
         try:
@@ -205,5 +205,5 @@ def _restore_with_retries(
         except CwError as error:
             if causing_signal(error) or error.exit_code is not ExitCode.ABORTED:
                 raise
-            tell(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
+            log(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
     return restore(ref)

@@ -49,16 +49,16 @@ def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]
 class PreemptionNotice:
     """A signal that announces that the node will be taken away after a grace period.
 
-    :param tell: receives messages for the user.
+    :param log: receives messages for the user.
     """
 
     number: signal.Signals
     grace: timedelta
-    tell: Callable[[str], None]
+    log: Callable[[str], None]
     _came: threading.Event = field(default_factory=threading.Event)
 
     @classmethod
-    def parse(cls, name: str, grace: str, tell: Callable[[str], None]) -> PreemptionNotice:
+    def parse(cls, name: str, grace: str, log: Callable[[str], None]) -> PreemptionNotice:
         """Parse values such as `USR1` and `60s`.
 
         :raises UsageError: a value is invalid.
@@ -67,7 +67,7 @@ class PreemptionNotice:
         if short not in _ALLOWED:
             raise UsageError(what=f"{name!r} is not a signal to wait for; use one of {', '.join(_ALLOWED)}")
         try:
-            return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), tell)
+            return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), log)
         except ValueError as error:
             raise UsageError(what=f"--grace: {error}") from error
 
@@ -89,7 +89,7 @@ class PreemptionNotice:
             if time.monotonic() >= forecast:
                 fits, text = grace_forecast(expected(), self.grace)
                 if fits != fitted:
-                    self.tell(text)
+                    self.log(text)
                 fitted, forecast = fits, time.monotonic() + distance.total_seconds()
                 distance = min(2 * distance, _FORECAST)
             if self._came.wait(_POLL_INTERVAL.total_seconds()):
@@ -102,7 +102,7 @@ class PreemptionNotice:
 
         :raises CwError: why the last take did not succeed.
         """
-        begun, told = time.monotonic(), ""
+        begun, last_logged = time.monotonic(), ""
         while True:
             try:
                 return take()
@@ -116,7 +116,7 @@ class PreemptionNotice:
                 )
                 if not helps or time.monotonic() - begun >= self.grace.total_seconds():
                     raise
-                if error.message != told:
-                    self.tell(f"{error.message} Trying again while the grace lasts")
-                told = error.message
+                if error.message != last_logged:
+                    self.log(f"{error.message} Trying again while the grace lasts")
+                last_logged = error.message
                 time.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())

@@ -50,7 +50,7 @@ class SupervisedJob(ABC):
     repository: Repository
     settings: Settings
     files: FileOptions
-    tell: Log
+    log: Log
     log_begin: int | None
     """The byte offset in the job's log at which this incarnation's output begins; None for the
     current end.
@@ -87,7 +87,7 @@ class SupervisedJob(ABC):
         report = restore(request, self._site(running=False), self.repository, NoProgress())
         self.log_begin = report.log_begin
         for line in report.notes:
-            self.tell(f"note: {line}")
+            self.log(f"note: {line}")
 
     @abstractmethod
     def start(self) -> None:
@@ -118,9 +118,9 @@ class SupervisedJob(ABC):
         """Take the job and kill it once the snapshot is durable. Return the snapshot's id."""
         report = take(self._take, self._site(running=True), self.repository, NoProgress())
         for finding in merge_similar(report.findings):
-            self.tell(f"{label(finding)}: {finding}")
+            self.log(f"{label(finding)}: {finding}")
         for remark in report.notes:
-            self.tell(f"WARNING: {remark}")
+            self.log(f"WARNING: {remark}")
         return report.snapshot
 
     @abstractmethod
@@ -140,7 +140,7 @@ class SupervisedLocalJob(SupervisedJob):
     repository: Repository
     settings: Settings
     files: FileOptions
-    tell: Log
+    log: Log
     log_begin: int | None = 0
 
     def _site(self, *, running: bool) -> Executor:
@@ -167,10 +167,10 @@ class SupervisedLocalJob(SupervisedJob):
 
     def wait(self) -> int:
         view = wait(self._store, self.request.job)
-        self.tell(f"{self.request.job} {view.describe()}")
+        self.log(f"{self.request.job} {view.describe()}")
         if view.signal == signal.SIGKILL and (
             saved := stopping_snapshot(self.settings.state_dir, view.record.id, view.record.started)
         ):
-            self.tell(f"it was saved as {saved}")
+            self.log(f"it was saved as {saved}")
             return int(ExitCode.AGAIN)
         return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0

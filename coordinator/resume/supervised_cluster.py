@@ -41,7 +41,7 @@ class SupervisedClusterJob(SupervisedJob):
     files: FileOptions
     cluster: Cluster
     nodes: Sequence[str]
-    tell: Log
+    log: Log
     started_again: bool
     """Whether the scheduler has requeued the job. If so, surviving trees are stopped, and unreachable nodes
     outside the new allocation count as dead. Slow nodes don't: the scheduler has not ended their trees.
@@ -70,19 +70,19 @@ class SupervisedClusterJob(SupervisedJob):
         if self.started_again:
             self._await_slow_nodes()
             for node, _ in jobs.end(job, [], self.cluster, deadlines.STOP_GRACE):
-                self.tell(f"{job} still ran on {node}, since before it was queued again; it was ended")
+                self.log(f"{job} still ran on {node}, since before it was queued again; it was ended")
         known = self._store.cluster.find(job)
         jobs.refuse_if_running(job, known.may_run_on if known else [], self.cluster, self._assumed_dead)
 
     def _await_slow_nodes(self) -> None:
-        job, told = self.request.job, ""
+        job, last_logged = self.request.job, ""
         deadline = time.monotonic() + deadlines.SLOW_NODE.total_seconds()
         while slow := jobs.describe_nodes_patiently(job, self.cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if time.monotonic() > deadline:
                 raise NodesMayRunJobError(job=job, evidence=evidence)
-            if told != (told := f"waiting, since {job} may still run on {'; '.join(evidence)}"):
-                self.tell(told)
+            if last_logged != (last_logged := f"waiting, since {job} may still run on {'; '.join(evidence)}"):
+                self.log(last_logged)
 
     def start(self) -> None:
         nodes = list(self.nodes)
@@ -111,11 +111,11 @@ class SupervisedClusterJob(SupervisedJob):
         jobs.end(self.request.job, self._job.nodes, self.cluster, deadlines.STOP_GRACE)
 
     def wait(self) -> int:
-        ended = wait.wait(self.settings.state_dir, self._job, self.cluster, self.tell)
-        self.tell(f"{self.request.job} has ended on all its nodes")
+        ended = wait.wait(self.settings.state_dir, self._job, self.cluster, self.log)
+        self.log(f"{self.request.job} has ended on all its nodes")
         if ended.exit_code and (
             saved := stopping_snapshot(self.settings.state_dir, self.request.job, self._job.started)
         ):
-            self.tell(f"it was saved as {saved}")
+            self.log(f"it was saved as {saved}")
             return int(ExitCode.AGAIN)
         return ended.exit_code

@@ -89,9 +89,9 @@ def admit(caller: StandbyClient) -> None:
     )
 
 
-def findings_of(caller: StandbyClient, everybody: Sequence[Standby]) -> list[Finding]:
+def findings_of(caller: StandbyClient, standbys: Sequence[Standby]) -> list[Finding]:
     """Return the preflight findings of all the job's containers, for a start from the beginning."""
-    places = ((one.findings, "" if caller.alone else f"container {one.tree}") for one in everybody)
+    places = ((one.findings, "" if caller.alone else f"container {one.tree}") for one in standbys)
     return [finding for kept, place in places for finding in start_findings.from_record(kept, place)]
 
 

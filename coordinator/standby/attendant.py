@@ -66,11 +66,11 @@ def main(connection: socket.socket) -> None:
         requester.act_for({"via": "standby", "uid": container.uid, "owner": container.owner, **where})
         _serve(caller)
     except Exception as error:
-        told = _as_cw_error(error)
+        refusal = _as_cw_error(error)
         if settings:
-            audit.denied(settings, "standby", told, job=caller.job if caller else None)
-        send(connection, f"note {told}")
-        send(connection, f"refused {told.exit_code:d}")
+            audit.denied(settings, "standby", refusal, job=caller.job if caller else None)
+        send(connection, f"note {refusal}")
+        send(connection, f"refused {refusal.exit_code:d}")
     finally:
         connection.shutdown(socket.SHUT_WR)
 

@@ -92,23 +92,23 @@ def _wait_for_decision(caller: StandbyClient, deadline: float) -> None:
 
 
 def _coordinate(caller: StandbyClient, deadline: float) -> None:
-    told, begun = "", time.monotonic()
+    last_logged, begun = "", time.monotonic()
     silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
     while True:
-        everybody: list[Standby] = []
+        standbys: list[Standby] = []
         try:
             with caller.standbys.announced(caller.standby):
-                everybody, silent = _gather(caller, silence)
-                return _resume_or_start(caller, everybody, silent)
+                standbys, silent = _gather(caller, silence)
+                return _resume_or_start(caller, standbys, silent)
         except CwError as error:
             passes = error.code in RETRY_LATER or isinstance(error, ContainersIncompleteError)
             if not passes or time.monotonic() > deadline:
                 with suppress(CwError):
-                    _send_decision(caller, everybody, error=error_document(error))
+                    _send_decision(caller, standbys, error=error_document(error))
                 raise
             nodes = error.evidence if error.code == "nodes-may-run-job" else []
-            if told != (told := " ".join(["waiting:", error.message, *nodes])):
-                caller.log(told)
+            if last_logged != (last_logged := " ".join(["waiting:", error.message, *nodes])):
+                caller.log(last_logged)
         # At random, so that two rivals don't step back for each other for ever.
         time.sleep(deadlines.container_poll_seconds(time.monotonic() - begun) * random.uniform(0.5, 1.5))  # noqa: S311
 
@@ -125,20 +125,20 @@ def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby],
     return gather(caller.standby, waiting), silent
 
 
-def _send_decision(caller: StandbyClient, everybody: Sequence[Standby], **word: object) -> None:
-    if others := everybody[1:]:
+def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:
+    if others := standbys[1:]:
         from cw_snapshot.coordinator.standby import peers
 
-        peers.send_decision(caller, others, word)
+        peers.send_decision(caller, others, decision)
 
 
-def _resume_or_start(caller: StandbyClient, everybody: Sequence[Standby], silent: Sequence[str]) -> None:
+def _resume_or_start(caller: StandbyClient, standbys: Sequence[Standby], silent: Sequence[str]) -> None:
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     repository = open_repository(settings)
     admit_to_snapshots(caller, repository)
-    nodes, targets = [one.node for one in everybody], [one.target for one in everybody]
+    nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
-    found = findings_of(caller, everybody)
+    found = findings_of(caller, standbys)
 
     def bring_back(ref: SnapshotRef) -> None:
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.
@@ -174,8 +174,8 @@ def _resume_or_start(caller: StandbyClient, everybody: Sequence[Standby], silent
                     start_findings=kept,
                 )
             )
-            early = all(one.connects_early for one in everybody)
-            _send_decision(caller, everybody, why=done.why, incarnation=incarnation, connects_early=early)
+            early = all(one.connects_early for one in standbys)
+            _send_decision(caller, standbys, why=done.why, incarnation=incarnation, connects_early=early)
             _start(caller, done.why, incarnation, early=early)
 
 

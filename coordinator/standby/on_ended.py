@@ -17,10 +17,10 @@ def handle_ended(caller: StandbyClient) -> None:
     """Record the job's status, and tell the standby whether it was saved."""
     if (view := caller.own_tree()) is None:
         return
-    status, told = Path(view.record.status), caller.request.number
+    status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
-        number = os.WTERMSIG(told)
-        code = 128 + number if number else os.WEXITSTATUS(told)
+        number = os.WTERMSIG(wait_status)
+        code = 128 + number if number else os.WEXITSTATUS(wait_status)
         write_json(status, {"exit_code": code, "signal": number, "ended": int(time.time())})
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")

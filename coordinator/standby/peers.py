@@ -48,8 +48,8 @@ def find_remote_standbys(caller: StandbyClient, silence: SilentNodes) -> tuple[l
     hosts = _hosts(caller) if ProbeResult.REFUSES in signs.values() else ()
     if doubts := silence.reasons_to_wait(signs, hosts, time.monotonic()):
         raise NodesMayRunJobError(job=caller.job, evidence=doubts)
-    told = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]
-    return [Standby.from_json(json.loads(one)) for one in told], silent
+    announced = [one for node, facts in awake.items() if node != caller.node for one in facts.standbys]
+    return [Standby.from_json(json.loads(one)) for one in announced], silent
 
 
 def _not_off(caller: StandbyClient, nodes: Sequence[str]) -> list[str]:
@@ -69,10 +69,10 @@ def _hosts(caller: StandbyClient) -> set[str]:
     return hosts
 
 
-def send_decision(caller: StandbyClient, others: Sequence[Standby], word: Mapping[str, Any]) -> None:
+def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:
     """Tell the other standbys to start, or why the job won't run."""
     with _cluster(caller).connect([one.node for one in others]) as clients:
-        answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, word) for s in others}))
+        answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, decision) for s in others}))
 
 
 def forward_notice(caller: StandbyClient) -> bool:
@@ -81,13 +81,13 @@ def forward_notice(caller: StandbyClient) -> bool:
     """
     cluster = _cluster(caller)
 
-    def leading(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+    def with_first_tree(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         return [node for node, facts in _responding(answers).items() if 0 in facts.running_trees]
 
     # Some other slow node must not use up the grace time.
-    leads = leading(describe_nodes(caller.job, cluster, [caller.node]))
-    leads = leads or leading(describe_nodes_patiently(caller.job, cluster)[0])
-    with cluster.connect(leads) as clients:
+    first_nodes = with_first_tree(describe_nodes(caller.job, cluster, [caller.node]))
+    first_nodes = first_nodes or with_first_tree(describe_nodes_patiently(caller.job, cluster)[0])
+    with cluster.connect(first_nodes) as clients:
         for client in clients.values():
             client.notice(caller.job)
-    return bool(leads)
+    return bool(first_nodes)

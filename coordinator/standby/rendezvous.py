@@ -26,20 +26,20 @@ class ContainersIncompleteError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def gather(lead: Standby, waiting: Iterable[Standby]) -> list[Standby]:
+def gather(first: Standby, waiting: Iterable[Standby]) -> list[Standby]:
     """Return one standby for each tree, in order. Standbys of other owners are ignored.
 
-    :param waiting: all announced standbys, including `lead`, which is that of tree 0.
+    :param waiting: all announced standbys, including `first`, which is that of tree 0.
     :raises ContainersIncompleteError: a tree has no standby or several, or --nnodes differs.
     """
     found, wrong = defaultdict[int, list[Standby]](list), []
     for one in waiting:
-        if one.target.owner == lead.target.owner:
+        if one.target.owner == first.target.owner:
             found[one.tree].append(one)
-            if one.trees != lead.trees:
+            if one.trees != first.trees:
                 wrong.append(f"rank {one.tree} has --nnodes {one.trees}")
-    trees = range(lead.trees)
+    trees = range(first.trees)
     wrong += [f"rank {t} has {len(found[t]) or 'no'} containers" for t in trees if len(found[t]) != 1]
     if wrong:
-        raise ContainersIncompleteError(job=lead.job, trees=lead.trees, evidence=wrong[:_SHOWN])
+        raise ContainersIncompleteError(job=first.job, trees=first.trees, evidence=wrong[:_SHOWN])
     return [found[tree][0] for tree in trees]

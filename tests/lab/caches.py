@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from cw_snapshot.coordinator.records.operation_records import last_recoverable
+from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_recoverable
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.engine import Engine, eventually
@@ -89,8 +89,12 @@ def slow_store(cluster: Cluster) -> Iterator[SlowStore]:
 def take_until_recoverable(cluster: Cluster) -> tuple[subprocess.Popen[bytes], str]:
     """A take in the background, and the id of its snapshot."""
     state = cluster.engine.state
-    before = last_recoverable(state, "train")
+
+    def recoverable() -> set[str]:
+        return {found["snapshot"] for found in map(read_recoverable, operations_by_age(state)) if found}
+
+    before = recoverable()
     taking = cluster.engine.start("take", "train", "--max-pause", "60s")
-    eventually("recoverable", lambda: last_recoverable(state, "train") != before or taking.poll() is not None)
-    assert last_recoverable(state, "train") != before
-    return taking, last_recoverable(state, "train")["snapshot"]
+    eventually("recoverable", lambda: bool(recoverable() - before) or taking.poll() is not None)
+    (snapshot,) = recoverable() - before
+    return taking, snapshot

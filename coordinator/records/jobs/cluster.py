@@ -131,10 +131,10 @@ class ClusterJobStore:
         if record.stopped:
             self.mark_inactive(record)
 
-    def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+    def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
         """Return the jobs that nobody has seen end. Asks no node, and reads no record of an ended job.
 
-        :param tell: gets the error of each damaged record.
+        :param log: gets the error of each damaged record.
         """
         found, stamp, now = set[str](), self.index.stamp, backfill.modification_time(self._folder)
         if now is not None and now != stamp:  # an older release may have written records
@@ -142,7 +142,7 @@ class ClusterJobStore:
             written = partial(backfill.change_times, self._folder, ".json", since)
             found = backfill.backfill_index(self.index, now, written, self._has_ended)
         entries = self.index.entries()
-        known = read_records(sorted({*entries, *found}), self.find, tell)
+        known = read_records(sorted({*entries, *found}), self.find, log)
         jobs = {job.id: job for job in known if job and not job.stopped}
         for job in entries.keys() - jobs.keys():
             self.index.drop(job, entries[job], partial(self._has_ended, job))
@@ -245,31 +245,33 @@ class ClusterJobStore:
     def _migration_path(self, job: str) -> Path:
         return self._folder / f"{check_name('job id', job)}.move"
 
-    def save_migration(self, move: OpenMigration) -> None:
+    def save_migration(self, migration: OpenMigration) -> None:
         # Older versions fail at a field of `after` that they don't know.
-        after = {name: value for name, value in move.after.items() if name != "start_findings"}
+        after = {name: value for name, value in migration.after.items() if name != "start_findings"}
         with self._own_change():
-            write_json(self._migration_path(move.job), asdict(replace(move, after=after)))
+            write_json(self._migration_path(migration.job), asdict(replace(migration, after=after)))
 
     def open_migration(self, job: str) -> OpenMigration | None:
         """Return the unfinished migration of the job's current incarnation, or None. A stopped job
         has none.
         """
-        move = read_record(self._migration_path(job), OpenMigration)
-        now = self.find(job) if move else None
+        migration = read_record(self._migration_path(job), OpenMigration)
+        now = self.find(job) if migration else None
         return (
-            move
-            if move and now and not now.stopped and now.incarnation == move.after["incarnation"]
+            migration
+            if migration and now and not now.stopped and now.incarnation == migration.after["incarnation"]
             else None
         )
 
-    def record_outcome(self, move: OpenMigration, verdict: str) -> None:
+    def record_outcome(self, migration: OpenMigration, outcome: str) -> None:
         """Record a migration's outcome. If it has committed, first update the job's record to the
         new nodes.
         """
-        if verdict == "went" and self.open_migration(move.job) and (now := self.find(move.job)):
-            self.save(replace(move.job_after, stop_asked=now.stop_asked, start_findings=now.start_findings))
-        self.save_migration(replace(move, verdict=verdict))
+        if outcome == "went" and self.open_migration(migration.job) and (now := self.find(migration.job)):
+            self.save(
+                replace(migration.job_after, stop_asked=now.stop_asked, start_findings=now.start_findings)
+            )
+        self.save_migration(replace(migration, verdict=outcome))
 
     def close_migration(self, job: str) -> None:
         with self._own_change():

@@ -30,24 +30,24 @@ class DecisionLog:
     """The outcomes of the migrations that this node took part in. Safe for any number of processes."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._moves = state_dir / "moves"
+        self._migrations = state_dir / "moves"
 
     def _folder(self, operation: str) -> Path:
-        return self._moves / check_name("name of an operation", operation)
+        return self._migrations / check_name("name of an operation", operation)
 
     def open(self, operation: str, key: str | None) -> None:
         """Create the folder for a migration's outcome, and delete those of old migrations.
 
         :param key: the migration's key if this node decides the outcome, else None.
         """
-        for old in make_private_dir(self._moves).iterdir():
+        for old in make_private_dir(self._migrations).iterdir():
             with suppress(FileNotFoundError):
                 if time.time() - old.stat().st_mtime > _KEPT.total_seconds():
                     shutil.rmtree(old)
         folder = make_private_dir(self._folder(operation))
         if key is not None:
             write_json(folder / "key.json", key)
-            sync_folder(self._moves)
+            sync_folder(self._migrations)
 
     def key(self, operation: str) -> str | None:
         """Return a migration's key, or None unless this node decides its outcome."""
@@ -62,14 +62,14 @@ class DecisionLog:
         except FileNotFoundError:
             return None
 
-    def write(self, operation: str, verdict: MigrationOutcome) -> MigrationOutcome:
+    def write(self, operation: str, outcome: MigrationOutcome) -> MigrationOutcome:
         """Record an outcome unless there is one already, and return the one that holds.
 
         The deciding node syncs it to disk. Elsewhere it need not outlive the paused trees.
         """
         folder = make_private_dir(self._folder(operation))
         with suppress(FileExistsError):
-            (folder / "verdict").symlink_to(verdict)
+            (folder / "verdict").symlink_to(outcome)
         if (folder / "key.json").exists():
             sync_folder(folder)
         return MigrationOutcome(os.readlink(folder / "verdict"))

@@ -239,13 +239,13 @@ class JobStore:
     def all(self) -> list[JobView]:
         return list(read_records(self.names(), self.find))
 
-    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+    def all_running(self, log: Callable[[str], None] = lambda _: None) -> list[JobView]:
         """Return the running jobs, without reading the records of ended ones.
 
-        :param tell: gets the error of each damaged record.
+        :param log: gets the error of each damaged record.
         """
         entries = self.index.jobs()
-        found = {view.record.id: view for view in read_records(entries, self.find, tell) if view.runs}
+        found = {view.record.id: view for view in read_records(entries, self.find, log) if view.runs}
         for job in entries.keys() - found.keys():
             self.index.drop_if_ended(job, entries[job])
         return list(found.values())
@@ -317,7 +317,7 @@ class JobStore:
 
 
 def read_records(
-    names: Iterable[str], find: Callable[[str], T], tell: Callable[[str], None] = lambda _: None
+    names: Iterable[str], find: Callable[[str], T], log: Callable[[str], None] = lambda _: None
 ) -> Iterator[T]:
     """Read the records of some jobs. A damaged one is reported and does not hide the others."""
     for name in names:
@@ -326,9 +326,9 @@ def read_records(
         except JobNotFoundError:
             continue
         except CwError as error:
-            tell(f"job {name}: {error.message}")
+            log(f"job {name}: {error.message}")
         except Exception as error:  # a damaged record may have any shape
-            tell(f"job {name}: {type(error).__name__}: {error}")
+            log(f"job {name}: {type(error).__name__}: {error}")
 
 
 def tree_store(state_dir: Path, tree: int) -> JobStore:

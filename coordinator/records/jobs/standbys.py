@@ -79,12 +79,18 @@ class Standby:
     """
 
     @classmethod
-    def from_json(cls, told: Mapping[str, Any]) -> Standby:
-        target = {**told["target"], "placeholder": Placeholder(**told["target"]["placeholder"])}
-        findings = told.get("findings", [])  # older agents look for none
-        early = told.get("connects_early", False)
+    def from_json(cls, document: Mapping[str, Any]) -> Standby:
+        target = {**document["target"], "placeholder": Placeholder(**document["target"]["placeholder"])}
+        findings = document.get("findings", [])  # older agents look for none
+        early = document.get("connects_early", False)
         return cls(
-            told["job"], told["tree"], told["trees"], told["node"], TargetContainer(**target), findings, early
+            document["job"],
+            document["tree"],
+            document["trees"],
+            document["node"],
+            TargetContainer(**target),
+            findings,
+            early,
         )
 
 
@@ -118,7 +124,7 @@ class StandbyRegistry:
 
     def waiting(self, job: str) -> list[Standby]:
         found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
-        return [Standby.from_json(told) for told in found if told and told["job"] == job]
+        return [Standby.from_json(document) for document in found if document and document["job"] == job]
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
         """Store the decision of the job's tree 0 for a waiting standby to pick up."""

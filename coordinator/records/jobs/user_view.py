@@ -57,7 +57,7 @@ class _UserClusterJobStore(ClusterJobStore):
     def names(self) -> list[str]:
         return [job.id for job in read_records(super().names(), self.find, lambda _: None) if job]
 
-    def active(self, tell: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
+    def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
         return super().active()  # a damaged record may be anybody's
 
     def refuse_foreign(self, job: str) -> None:
@@ -91,7 +91,7 @@ class UserJobRecords(JobRecords):
     def all(self) -> list[JobView]:
         return list(read_records(super().names(), self.find, lambda _: None))
 
-    def all_running(self, tell: Callable[[str], None] = lambda _: None) -> list[JobView]:
+    def all_running(self, log: Callable[[str], None] = lambda _: None) -> list[JobView]:
         return super().all_running()  # a damaged record may be anybody's
 
     def names(self) -> list[str]:

@@ -135,10 +135,10 @@ def _final_record(folder: Path) -> dict[str, Any]:
     :raises OperationElsewhereError, OperationDiedError: it has no outcome, and its command is not here.
     """
     record = read_record(folder)
-    stands = status_of(record)
-    if stands == ELSEWHERE:
+    status = status_of(record)
+    if status == ELSEWHERE:
         raise OperationElsewhereError(operation=folder.name, host=record["who"]["host"])
-    if stands in (DIED, RUNNING, "unknown"):
+    if status in (DIED, RUNNING, "unknown"):
         phase = read_progress(folder).get("phase")
         raise OperationDiedError(
             operation=folder.name,

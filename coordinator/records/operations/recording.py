@@ -68,8 +68,8 @@ class Operation:
     def recoverable(self, snapshot: str, seconds: float) -> None:
         """Publish that a take has become recoverable. Never raises."""
         with suppress(OSError):
-            told = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
-            write_json(self.folder / RECOVERABLE, told, durable=False)
+            document = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
+            write_json(self.folder / RECOVERABLE, document, durable=False)
 
     def keep_log(self, log: Path | None, error: BaseException | None) -> None:
         """Save criu's log from the work folder, if there is one yet, and name it in the error.
@@ -82,13 +82,13 @@ class Operation:
             with open_log(log) as source, (self.folder / log.name).open("wb") as target:
                 os.fchmod(target.fileno(), 0o600)
                 shutil.copyfileobj(source, target)
-            told = f"criu's log: {self.folder / log.name}"
+            evidence = f"criu's log: {self.folder / log.name}"
         except FileNotFoundError:
             return
         except OSError as failure:
-            told = f"criu's log could not be kept: {failure}"
+            evidence = f"criu's log could not be kept: {failure}"
         if isinstance(error, CwError):
-            error.evidence.append(told)
+            error.evidence.append(evidence)
 
 
 def open_log(path: Path) -> BinaryIO:
