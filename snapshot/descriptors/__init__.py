@@ -1,1 +1,4 @@
-"""Every type of descriptor and mapping, and what a restore needs of each (docs/internals/descriptors.md)."""
+"""Classifies every descriptor and mapping of a job, and checks what a restore needs for each.
+
+Start at `table.py`, which has a row for each type (docs/internals/descriptors.md).
+"""

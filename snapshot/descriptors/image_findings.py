@@ -1,4 +1,6 @@
-"""The table applied to criu's images: the take's verdict on what the job opened after preflight."""
+"""Checks criu's images against the table of descriptor types, to catch what the job opened after
+preflight.
+"""
 
 from __future__ import annotations
 
@@ -36,22 +38,23 @@ ROWS = {
     "bpf": table.BPF,
     "pidfd": table.PIDFD,
 }
-"""By the field of `file_entry` that is set (images/fdinfo.proto). Where a field stands for several rows, none
-of them is refused."""
+"""The table's row for each field that a `file_entry` can have set (images/fdinfo.proto). Where a field stands
+for several rows, none of them is refused.
+"""
 # criu/include/image.h
 _VMA_AIO = 1 << 13
 _VMA_KNOWN = (1 << 17) - 1
 
 
 def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
-    """Warnings about what the images in `folder` hold and the table refuses.
+    """Return a warning for each descriptor or mapping in criu's images in `folder` that the table refuses.
 
     :param forced: the codes of preflight's findings, which the user has accepted.
     """
     found = []
     for row, evidence in _rows(folder):
-        if (told := row.refusal) and not (row.forcible and told.code in forced):
-            found.append(replace(told, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
+        if (refused := row.refusal) and not (row.forcible and refused.code in forced):
+            found.append(replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
     return found
 
 

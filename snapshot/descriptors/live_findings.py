@@ -1,4 +1,4 @@
-"""Preflight: putting each descriptor and mapping of a running job into its row of the table."""
+"""Preflight check that classifies each descriptor and mapping of a running job by the table of types."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ _PIDFD_THREAD = os.O_EXCL
 
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """The table's refusals about these processes. What they close meanwhile is left out."""
+    """Yield a refusal for each descriptor or mapping that the table refuses, unless it is closed
+    meanwhile.
+    """
     for row, evidence in rows(facts):
         if row.refusal:
             yield replace(row.refusal, evidence=evidence)
 
 
 def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
-    """The row of each descriptor and mapped object, with the evidence that names it."""
+    """Yield the table's row for each descriptor and mapped object, with a text that identifies it."""
     reader = _Classifier({one.member.pid for one in facts})
     for one in facts:
         pid = one.member.pid
@@ -50,7 +52,7 @@ def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
 
 
 class _Classifier:
-    """Asks each file system, and about each mapped file, only once."""
+    """Classifies descriptors and mappings, and caches the answer for each file system and mapped file."""
 
     def __init__(self, pids: set[int]) -> None:
         self._pids = pids
@@ -91,22 +93,29 @@ class _Classifier:
             raise
         except OSError:
             return DescriptorInfo(name)
-        if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):  # a disk needs no asking
+        # A file system on a disk (major number not 0) is never one of the special ones.
+        if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):
             self._file_systems[file.st_dev] = _file_system_magic(link)
         return DescriptorInfo(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
 
     def _leads_outside(self, fdinfo: str) -> bool:
-        """The pid is -1 once the process is reaped. One that was forked after our look has a known parent."""
-        if not (told := _PIDFD.search(fdinfo)) or (pid := int(told[2])) < 0:
+        """Return whether a pidfd refers to a thread, or to a process outside the job.
+
+        The pid is -1 once the process is reaped. A process that was forked after we listed the job is
+        recognized by its parent.
+        """
+        if not (match := _PIDFD.search(fdinfo)) or (pid := int(match[2])) < 0:
             return False
-        if int(told[1], 8) & _PIDFD_THREAD or not pid:
+        if int(match[1], 8) & _PIDFD_THREAD or not pid:
             return True
         inside = not self._pids.isdisjoint({pid, *procfs.ancestors(pid)})
         return not inside and (procfs.PROC / str(pid)).exists()
 
 
 def _file_system_magic(path: str) -> int:
-    """f_type, the first field of `struct statfs`, which os.statvfs leaves out; 0 on failure."""
+    """Return the file system's magic number (f_type of statfs(2), which os.statvfs omits), or 0 on
+    failure.
+    """
     answer = (ctypes.c_long * 32)()
     LIBC.statfs(os.fsencode(path), answer)
     return int(answer[0])

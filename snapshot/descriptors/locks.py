@@ -13,13 +13,13 @@ import os
 import re
 import signal
 import stat
-import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.files.locked_files import FLOCK
 from cw_snapshot.snapshot.files.records import FileRecord, absolute, primary_records
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
@@ -27,27 +27,25 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path, stat_path
 
 KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
-"""By criu's flag (criu/include/file-lock.h)."""
-FLOCK = struct.Struct("hhqqi4x")
-"""`struct flock`: type, whence, start, length, pid."""
+"""The name of each kind of lock, by criu's flag for it (criu/include/file-lock.h)."""
 _LINE = re.compile(r"(FLOCK|POSIX|OFDLCK|LEASE) +\w+ +(READ|WRITE) +\S+ +\w+:\w+:(\d+) (\d+) (\w+)")
-"""Of /proc/locks and fdinfo (proc_locks(5))."""
+"""Matches a lock's line in /proc/locks and in fdinfo (proc_locks(5))."""
 _CONFLICTS = {"flock": ("FLOCK",), "POSIX": ("POSIX", "OFDLCK"), "OFD": ("POSIX", "OFDLCK")}
 
 
 @dataclass(frozen=True, slots=True)
 class JobFileLock:
-    """One lock of the job."""
+    """A file lock or lease that the job held at the snapshot."""
 
     path: str
     kind: str
     write: bool
     start: int = 0
     length: int = 0
-    """0: to the end of the file."""
+    """The number of locked bytes; 0 means up to the end of the file."""
 
     def conflicts(self, fdinfo: str) -> bool:
-        """Whether a descriptor with this fdinfo has a lock that excludes ours."""
+        """Return whether the descriptor with this fdinfo holds a lock that conflicts with this one."""
         if self.kind == "lease":  # any open file does; for a read lease, one that can write
             return self.write or not re.search(r"^flags:\s*\d*[04]$", fdinfo, re.MULTILINE)
         return any(
@@ -60,7 +58,7 @@ class JobFileLock:
 
 
 def from_images(folder: Path) -> list[JobFileLock]:
-    """The locks in criu's images, on files that others can reach by name."""
+    """Return the locks in criu's images that are on files which other processes can open by name."""
     if not (locks := images.locks(folder)):
         return []
     deleted = images.remapped(folder)
@@ -76,7 +74,9 @@ def from_images(folder: Path) -> list[JobFileLock]:
 
 
 def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
-    """A refusal for each file on which a lock can't be had. Missing files are for the files' rules."""
+    """Yield a refusal for each file on which the job could not get its lock back. Missing files are skipped:
+    `files.restore.rules` reports them.
+    """
     refused: set[str] = set()
     for lock in locks:
         with suppress(OSError), open_path(lock.path, root) as file:
@@ -91,7 +91,9 @@ def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
 
 
 def lease_findings(records: Iterable[FileRecord], root: Root) -> Iterator[Finding]:
-    """Refusals about others' leases. Opening such a file waits up to 45 s, and signals the holder."""
+    """Yield a refusal for each file of the job on which another process has a lease. Opening such a file
+    would wait up to 45 s, and signal the lease's holder.
+    """
     lines = _LINE.findall((procfs.PROC / "locks").read_text())
     inodes = {int(inode) for kind, _, inode, _, _ in lines if kind == "LEASE"}
     for record in primary_records(records) if inodes else ():
@@ -109,7 +111,9 @@ def _refusal(what: str, file: str, who: str) -> Finding:
 
 
 def _is_taken(lock: JobFileLock, file: PathHandle) -> bool:
-    """A flock or lease can only be tested by taking it for an instant."""
+    """Return whether another process holds a conflicting lock. A flock or lease can only be tested by
+    acquiring it for an instant.
+    """
     if not (stat.S_ISREG(file.stat.st_mode) or stat.S_ISDIR(file.stat.st_mode)):
         return False  # opening a FIFO or device has effects
     fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)

@@ -16,16 +16,18 @@ from cw_snapshot.snapshot.descriptors.locks import JobFileLock
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
 KEY = "node_needs"
-"""In a tree's metadata. Snapshots of the first two releases lack it."""
+"""The key of :class:`NodeNeeds` in a tree's metadata. Snapshots of the first two releases lack it."""
 _ESTABLISHED = 1
 _EXTERNAL = 1
-"""USK_EXTERN (criu/sk-unix.c)."""
+"""criu's flag for a unix socket outside the job (USK_EXTERN, criu/sk-unix.c)."""
 _HUGE_SHIFT, _MAP_NORESERVE = 26, 0x4000
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNeeds:
-    """Everything here is known from criu's images."""
+    """What a node must provide to restore a tree's descriptors and mappings. It is derived from criu's
+    images.
+    """
 
     locks: list[JobFileLock] = field(default_factory=list)
     special_files: list[dict[str, Any]] = field(default_factory=list)
@@ -33,29 +35,31 @@ class NodeNeeds:
     deleted_in: list[str] = field(default_factory=list)
     """The folders of deleted files."""
     filled_fifos: list[str] = field(default_factory=list)
-    """Those with unread bytes, which criu writes again."""
+    """The FIFOs with unread bytes, which criu writes into them again."""
     abstract_names: list[str] = field(default_factory=list)
-    """Of unix sockets, as TYPE:HEX. Each socket type has its own names."""
+    """The abstract names of unix sockets, as TYPE:HEX. Each socket type has its own names."""
     interfaces: list[str] = field(default_factory=list)
-    """Names, or `#INDEX` for a packet socket."""
+    """The network interfaces that sockets are bound to: a name, or `#INDEX` for a packet socket."""
     dual_stack: list[str] = field(default_factory=list)
     """`tcp:PORT` or `udp:PORT` of IPv6 sockets that are bound to every IPv4 address too."""
     huge_pages: list[dict[str, int]] = field(default_factory=list)
-    """`bytes`, and the page size's `exponent` of two; 0 for the node's default size."""
+    """For each huge page size, the `bytes` needed and the size as an `exponent` of two (0 for the node's
+    default size).
+    """
 
     def to_json(self) -> dict[str, Any]:
         return {name: value for name, value in asdict(self).items() if value}
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
-    """The needs that a take has recorded. Names that a later version adds are skipped."""
+    """Return the needs that a take has recorded. Fields that a later version adds are skipped."""
     data = metadata.get(KEY, {})
     known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
     return NodeNeeds(**{**known, "locks": [JobFileLock(**lock) for lock in data.get("locks", ())]})
 
 
 def from_images(folder: Path) -> NodeNeeds:
-    """The needs of the images in `folder`."""
+    """Derive a tree's needs from criu's images in `folder`."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     needs = NodeNeeds(file_locks.from_images(folder))
     regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}
@@ -65,7 +69,7 @@ def from_images(folder: Path) -> NodeNeeds:
         sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_FS_PREFIXES)})
     )
     for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
-        regs.pop(file, None)  # criu makes those
+        regs.pop(file, None)  # criu creates those itself
     special = {
         absolute(r.name): r.mode for r in regs.values() if stat.S_ISCHR(r.mode) or stat.S_ISLNK(r.mode)
     }
@@ -100,13 +104,17 @@ def from_images(folder: Path) -> NodeNeeds:
 
 
 def _binds_abstract(usk: Any) -> bool:
-    """criu leaves a connected stream without its name (criu/sk-unix.c, bind_unix_sk)."""
+    """Return whether criu will bind this unix socket to an abstract name. It does not bind a connected stream
+    (criu/sk-unix.c, bind_unix_sk).
+    """
     connected = usk.type != socket.SOCK_DGRAM and usk.state == _ESTABLISHED
     return usk.name[:1] == b"\0" and not connected and not usk.uflags & _EXTERNAL
 
 
 def _huge_bytes(folder: Path) -> Counter[int]:
-    """What mmap(2) reserves. Of a shared object only its largest mapping counts, so this is a lower bound."""
+    """Return the bytes of huge pages that mmap(2) will reserve, by page size exponent. Only the largest
+    mapping of a shared object counts, so this is a lower bound.
+    """
     total, shared = Counter[int](), Counter[int]()
     for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
         for vma in images.vmas(folder, pid):

@@ -1,4 +1,4 @@
-"""Whether this node has what a tree's descriptors and mappings need. Nothing is changed."""
+"""Checks whether this node has what a tree's descriptors and mappings need. Nothing is changed."""
 
 from __future__ import annotations
 
@@ -26,14 +26,16 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
-    """Refusals about all but locks. Call it in the job's network namespace."""
+    """Yield a refusal for each need that this node does not meet, except for file locks (see :mod:`.locks`).
+    Call it in the job's network namespace.
+    """
     for path, mode in ((one["path"], one["mode"]) for one in needs.special_files):
         if why := _difference(path, mode, root):
-            what = "a device or symbolic link that the job has open is not here as it was"
+            what = "a device or symbolic link that the job has open is missing or has changed"
             yield _refuse("special-file", what, f"{path}: {why}", f"put it back, {_ELSEWHERE}")
     for path in needs.deleted_in:
         if why := _why_not_writable(Path(path), root):
-            what = "criu can't make the job's deleted files again in their folder"
+            what = "criu can't recreate the job's deleted files in their folder"
             yield _refuse("deleted-file", what, why, "make it a writable folder")
     for path in needs.filled_fifos:
         with suppress(OSError):
@@ -54,7 +56,9 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
 
 
 def _difference(path: str, mode: int, root: Root) -> str:
-    """criu compares type and permissions (criu/files-reg.c, open_path)."""
+    """Return how a device or link differs from the recorded one, or "". criu compares type and permissions
+    (criu/files-reg.c, open_path).
+    """
     try:
         now = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
     except OSError as error:
@@ -63,7 +67,9 @@ def _difference(path: str, mode: int, root: Root) -> str:
 
 
 def _why_not_writable(path: Path, root: Root) -> str:
-    """criu takes the nearest of these that exists (criu/files-reg.c, create_ghost)."""
+    """Return why criu can't create a file in this folder, or "". criu uses the nearest ancestor that exists
+    (criu/files-reg.c, create_ghost).
+    """
     for nearest in (path, *path.parents):
         with suppress(OSError), open_path(nearest, root) as found:
             if not stat.S_ISDIR(found.stat.st_mode):
@@ -95,7 +101,7 @@ def _check_abstract_name(typed: str) -> Iterator[Finding]:
 
 
 def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
-    """Documentation/admin-guide/mm/hugetlbpage.rst."""
+    """Yield a refusal if too few huge pages are free (Documentation/admin-guide/mm/hugetlbpage.rst)."""
     page = 1 << exponent if exponent else procfs.meminfo().get("Hugepagesize", 1 << 21)
     pool, free = _HUGE_PAGES / f"hugepages-{page >> 10}kB", 0
     if not _HUGE_PAGES.parent.exists():

@@ -1,4 +1,4 @@
-"""Preflight: pipes and FIFOs of which the job has one end, and somebody else the other."""
+"""Preflight check for pipes and FIFOs whose other end is held by a process outside the job."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _FIFO = Finding(
 
 
 def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterator[Finding]:
-    """:param stdio_of: the processes whose descriptors 0, 1 and 2 a restore connects anew."""
+    """Yield a finding for each pipe or FIFO whose other end is outside the job.
+
+    :param stdio_of: the processes whose descriptors 0, 1 and 2 a restore reconnects.
+    """
     ends: dict[str, int] = {}
     first: dict[str, tuple[ProcessInfo, int]] = {}
     for one in facts:
@@ -45,7 +48,7 @@ def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterato
     pids = {one.member.pid for one in facts}
     for other in holders.find(halves.__contains__) if halves else ():
         with suppress(OSError):
-            # A child that was forked after our look at the job belongs to it.
+            # A child that was forked after we listed the job's processes belongs to it.
             outside = pids.isdisjoint({other.pid, *procfs.ancestors(other.pid)})
             if outside and _ends(f"/proc/{other.pid}/fd/{other.fd}") & ~ends[other.target]:
                 halves.discard(other.target)
@@ -56,12 +59,16 @@ def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterato
 
 
 def _ends(link: str) -> int:
-    """The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode)."""
+    """Return which ends of a pipe a descriptor has open, as S_IRUSR and S_IWUSR. The permissions of its link
+    in /proc show that (fs/proc/fd.c, tid_fd_update_inode).
+    """
     return os.lstat(link).st_mode & _BOTH
 
 
 def _has_peer(pid: int, fd: int) -> bool:
-    """Whether the other end is open (pipe(7)). It spares most takes the search of all processes."""
+    """Return whether the pipe's other end is open anywhere (pipe(7)). This spares most takes a search through
+    all processes.
+    """
     try:
         copy = procfs.copy_descriptor(pid, fd)
     except OSError:

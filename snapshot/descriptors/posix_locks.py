@@ -1,4 +1,6 @@
-"""POSIX locks that criu loses. They belong to a process, and criu treats them as part of an open file."""
+"""Preserves the POSIX locks that criu loses. Such a lock belongs to a process, but criu treats it as part of
+an open file.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.descriptors.locks import FLOCK
+from cw_snapshot.snapshot.files.locked_files import FLOCK
 from cw_snapshot.snapshot.kernel import injected_calls, procfs
 from cw_snapshot.snapshot.kernel.architecture import sve_bits
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
@@ -21,11 +23,11 @@ _LINE = re.compile(r"^lock:.* POSIX +ADVISORY +(READ|WRITE) .* (\d+) (\d+|EOF)$"
 _MAGIC = 0x54323616
 """FILE_LOCKS_MAGIC (criu/include/magic.h)."""
 _POSIX = _REGULAR = 1
-"""A lock's flag, and a descriptor's type (images/fdinfo.proto)."""
+"""criu's flag for a POSIX lock, and its type of a regular file's descriptor (images/fdinfo.proto)."""
 
 
 class LockLostError(CwError):
-    """The restored job can't get back its lock on {path}: {why}. The half-made tree was removed.
+    """The restored job can't get back its lock on {path}: {why}. The partly restored processes were removed.
 
     Fix: somebody has locked the file during the restore. `restore --plan` names the holder.
     """
@@ -35,7 +37,8 @@ class LockLostError(CwError):
 
 
 def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """In the pause: add the locks that a process holds through a descriptor that it shares with another.
+    """Add to criu's images the locks that a process holds through a descriptor shared with another process.
+    Call it in the pause.
 
     criu drops the locks of every descriptor but the first of an open file (criu/files.c, do_dump_gen_file).
     Standard streams are skipped: every process shares them.
@@ -55,7 +58,8 @@ def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
 
 
 def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) -> list[str]:
-    """When criu has released a stopped tree: take the locks that it lacks. Returns notes for the user.
+    """Make the restored processes acquire the locks that they lack, and return notes for the user. Call it
+    after criu has detached, while the tree is still stopped.
 
     criu maps files after it has locked them, and closing any descriptor of a file ends the process's POSIX
     locks on it (criu/cr-restore.c, restore_one_alive_task). SQLite's WAL index is such a file.
@@ -81,7 +85,7 @@ def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) ->
 
 
 def _locks_of(member: TreeProcess, fd: int) -> list[Any]:
-    """The process's locks through one descriptor, as criu's images have them."""
+    """Return the POSIX locks that a process holds through one descriptor, in the format of criu's images."""
     return [
         images.message("file_lock", "file_lock_entry")(
             flag=_POSIX,

@@ -1,4 +1,4 @@
-"""The table of descriptor and mapping types. Pure.
+"""The table of descriptor and mapping types: what a restore needs for each, or why it is refused. No I/O.
 
 The rows follow criu 4.1 and 4.2: dump_one_file and dump_chrdev in criu/files.c, dump_socket in
 criu/sockets.c, and handle_vma in criu/proc_parse.c. Whatever fits no row is :data:`UNKNOWN`, and is refused.
@@ -16,16 +16,16 @@ from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature
 
 @dataclass(frozen=True, slots=True)
 class DescriptorType:
-    """One row: either a restore's need and the modules that see to it, or a refusal."""
+    """One row of the table: either what a restore needs and the modules that handle it, or a refusal."""
 
     name: str
     need: str = "nothing"
     checks: tuple[str, ...] = ()
-    """Paths below snapshot/."""
+    """The modules that handle this type, as paths below snapshot/."""
     refusal: Finding | None = None
-    """Without evidence."""
+    """The finding to report for this type. The caller adds the evidence."""
     forcible: bool = False
-    """A restore can work, so after `--force`, `--stop` may end the job."""
+    """Whether a restore may still work, so that `take --force --stop` is allowed to end the job."""
 
 
 TABLE: list[DescriptorType] = []
@@ -45,17 +45,17 @@ def _refused(
     return TABLE[-1]
 
 
-_NODE, _PLACES, _PORTS = (
-    "snapshot/descriptors/node_findings.py",
-    "snapshot/files/restore/missing_paths.py",
-    "snapshot/network/bound_ports.py",
+_NODE, _PATHS, _PORTS = (
+    "descriptors/node_findings.py",
+    "files/restore/missing_paths.py",
+    "network/bound_ports.py",
 )
 
-FILE = _row("regular file, open or mapped", "the same content at its path", "snapshot/files/restore/rules.py")
+FILE = _row("regular file, open or mapped", "the same content at its path", "files/restore/rules.py")
 LIBRARY = _row(
     "mapped library of the system", "the same build, or the snapshot's copy", "libraries/restore.py"
 )
-CACHE = _row("mapped cache of SSSD or nscd", "nothing; it reads as stale", "daemon_caches.py")
+CACHE = _row("mapped cache of SSSD or nscd", "nothing; it reads as stale", "image_edits/daemon_caches.py")
 LOCK = _row(
     "flock, POSIX or OFD lock, read lease",
     "nobody else holds one",
@@ -65,24 +65,22 @@ LOCK = _row(
 DELETED = _row(
     "deleted file or folder",
     "a writable place for it",
-    "snapshot/files/special/ghosts.py",
-    "snapshot/files/special/deleted_links.py",
+    "files/special/ghosts.py",
+    "files/special/deleted_links.py",
     _NODE,
 )
-FOLDER = _row("folder", "a folder at its path", _PLACES)
+FOLDER = _row("folder", "a folder at its path", _PATHS)
 LINK = _row("symbolic link (O_PATH)", "a link at its path", _NODE)
 KERNEL_FILE = _row("file of /proc, /sys or a cgroup", "its counterpart on the node", "kernel_files/rules.py")
 PIPE = _row("pipe", "both ends in the job, or it is the job's stdio", "descriptors/pipes.py")
-FIFO = _row("FIFO", "a FIFO at its path; unread bytes only once", _PLACES, "descriptors/pipes.py", _NODE)
+FIFO = _row("FIFO", "a FIFO at its path; unread bytes only once", _PATHS, "descriptors/pipes.py", _NODE)
 DEVICE = _row("/dev/null, zero, full, random, urandom, kmsg", "the device, with its mode", _NODE)
-TERMINAL = _row(
-    "pseudo-terminal", "its master in the job; a free number", "snapshot/files/special/terminals.py"
-)
-EVENTFD = _row("eventfd", "nothing; some state is lost", "snapshot/files/special/lost_state.py")
+TERMINAL = _row("pseudo-terminal", "its master in the job; a free number", "files/special/terminals.py")
+EVENTFD = _row("eventfd", "nothing; some state is lost", "files/special/lost_state.py")
 EPOLL = _row("epoll")
 SIGNALFD = _row("signalfd")
-TIMERFD = _row("timerfd", "a repaired image", "snapshot/files/special/timers.py")
-INOTIFY = _row("inotify", "the watched files, or stand-ins", "snapshot/files/special/watches.py")
+TIMERFD = _row("timerfd", "a repaired image", "files/special/timers.py")
+INOTIFY = _row("inotify", "the watched files, or substitutes", "files/special/watches.py")
 PIDFD = _row("pidfd of a process of the job, or of one that has exited")
 MEMFD = _row("memfd, shared anonymous memory")
 NAMESPACE = _row("namespace of the job")
@@ -90,7 +88,7 @@ TCP = _row(
     "TCP socket",
     "its address and port",
     _PORTS,
-    "snapshot/preflight/job/socket_findings.py",
+    "preflight/job/socket_findings.py",
     "network/mptcp.py",
 )
 UDP = _row("UDP socket", "its address, port and interface", _PORTS, _NODE)
@@ -99,15 +97,15 @@ NETLINK = _row("netlink socket")
 UNIX = _row(
     "unix socket",
     "its path or abstract name; without its peer it is closed",
-    _PLACES,
+    _PATHS,
     _NODE,
     "unix/findings.py",
-    "snapshot/unix/datagram_peers.py",
+    "unix/datagram_peers.py",
 )
 MEMORY = _row("private anonymous memory, heap, stack")
 HUGE = _row("hugetlb memory", "free huge pages", _NODE)
 SYSV = _row("SysV shared memory in the job's ipc namespace")
-VDSO = _row("vdso, vvar, vsyscall", "a kernel of the same architecture", "platform_facts.py")
+VDSO = _row("vdso, vvar, vsyscall", "a kernel of the same architecture", "metadata/platform_info.py")
 
 IO_URING = _refused(
     "io-uring",
@@ -203,19 +201,19 @@ UNKNOWN = _refused(
 
 @dataclass(frozen=True, slots=True)
 class DescriptorInfo:
-    """What /proc shows of a descriptor or mapping. What could not be read is 0 or empty."""
+    """What /proc shows of a descriptor or mapping. A field that could not be read is 0 or empty."""
 
     name: str
     """The text of its link, or its name in /proc/PID/maps."""
     mode: int = 0
     device: int = 0
-    """st_rdev."""
+    """The device number (st_rdev), if it is a device file."""
     file_system: int = 0
-    """Its magic number (statfs(2))."""
+    """The magic number of its file system (statfs(2))."""
     protocol: str = ""
-    """Of a socket, as in /proc/net/protocols."""
+    """A socket's protocol, named as in /proc/net/protocols."""
     outside: bool = False
-    """A pidfd, namespace or SysV segment does not belong to the job."""
+    """Whether it is a pidfd, namespace or SysV segment that does not belong to the job."""
 
 
 _BY_PREFIX = {
@@ -271,7 +269,7 @@ PIDFD_NAMES = ("anon_inode:[pidfd]", "pidfd:[")
 
 
 def classify(seen: DescriptorInfo) -> DescriptorType:
-    """The row of a descriptor or mapping."""
+    """Return the table's row for a descriptor or mapping."""
     name, kind = seen.name, stat.S_IFMT(seen.mode)
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]

@@ -1,4 +1,4 @@
-"""GNU build-ids, which identify a program or library regardless of its timestamps.
+"""Reads GNU build-ids, which identify a program or library regardless of its timestamps.
 
 We read them exactly as criu does (criu/files-reg.c, get_build_id), quirks included: a restore compares what
 it finds with what criu found at the take. criu reads the first MiB of a file, takes the first note of the
@@ -14,24 +14,26 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _VISIBLE_BYTES = 1 << 20
-"""criu/files-reg.c, BUILD_ID_MAP_SIZE."""
+"""How much of a file criu reads (criu/files-reg.c, BUILD_ID_MAP_SIZE)."""
 _MAX_ID_BYTES = 512
 _PT_NOTE = 4
 _NT_GNU_BUILD_ID = 3
 _NOTE = struct.Struct("<III")
-"""Sizes of name and description, type; the same in 32 and 64 bits."""
+"""An ELF note's header: the sizes of its name and description, and its type. It is the same in 32 and 64
+bits.
+"""
 _WORD = 4
 
 
 @dataclass(frozen=True, slots=True)
 class _ElfLayout:
-    """Where an ELF file of one class keeps what is needed (elf.h)."""
+    """The offsets of the fields that we need in a 32-bit or 64-bit ELF file (elf.h)."""
 
     header_bytes: int
     segments: struct.Struct
-    """In the header: offset and number of the program headers."""
+    """Unpacks the offset and number of the program headers from the ELF header."""
     segment: struct.Struct
-    """A program header: type, offset, size in the file."""
+    """Unpacks type, offset and size in the file from a program header."""
 
 
 _LAYOUTS = {
@@ -41,7 +43,9 @@ _LAYOUTS = {
 
 
 def build_id(path: Path) -> str:
-    """GNU build-id of an ELF file as hex, padded to whole words as in criu's images; or empty."""
+    """Return an ELF file's GNU build-id in hex, padded to whole words as in criu's images; "" if it
+    has none.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -55,14 +59,14 @@ def build_id(path: Path) -> str:
 
 
 class _ElfReader:
-    """The part of an open file that criu would read."""
+    """Reads an open ELF file, but only the part that criu would read."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._size = min(os.fstat(fd).st_size, _VISIBLE_BYTES)
 
     def _read(self, start: int, size: int) -> bytes:
-        """Return nothing unless the whole range is visible to criu."""
+        """Read a range of the file; the result is empty unless the whole range is visible to criu."""
         if start < 0 or size < 0 or start + size > self._size:
             return b""
         data = os.pread(self._fd, size, start)
@@ -84,8 +88,9 @@ class _ElfReader:
         return ""
 
     def _find_note(self, start: int, size: int) -> tuple[int, int, int] | None:
-        """Where the first note of a build-id in a segment begins, and the sizes of its name and
-        description."""
+        """Find the first build-id note in a segment. Returns its offset and the sizes of its name and
+        description.
+        """
         if size >> 63:  # in criu the end lies before the segment then
             return None
         last = min(start + size, self._size - _NOTE.size)
@@ -106,5 +111,5 @@ class _ElfReader:
 
 
 def _padded(size: int) -> int:
-    """In 32 bits, as criu's ALIGN counts."""
+    """Round a size up to whole words, overflowing at 32 bits as criu's ALIGN does."""
     return (size + _WORD - 1) // _WORD * _WORD & 0xFFFFFFFF

@@ -1,5 +1,6 @@
-"""Files whose bytes a snapshot carries, because no other node has them or the job is about to change them.
-Holes are left out. :mod:`.evidence` chooses them."""
+"""Reads the contents of files that a snapshot stores, because no other node has them or the job is about to
+change them. Holes are left out. :mod:`.take.file_capture` chooses the files.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +31,9 @@ Part = tuple[int, bytes | memoryview]
 
 
 class FileContents:
-    """The bytes of a file in our memory, without its holes; a source like those of `spool`.
+    """A file's contents in our memory, without its holes. It can be stored like any other source of pages.
 
-    :param parts: offset, a multiple of the page size, and bytes of each piece, in order.
+    :param parts: the pieces in order, each as its offset (a multiple of the page size) and its bytes.
     """
 
     def __init__(self, parts: Sequence[Part], size: int) -> None:
@@ -81,14 +82,14 @@ class FileContents:
         return self._parts
 
     def is_prefix_of(self, path: Path) -> bool:
-        """Whether a file begins with these bytes."""
+        """Return whether a file begins with these bytes."""
         other = FileContents.read(path, self.size)
         if other.runs() == self.runs():
             return list(other.parts) == list(self.parts)
         return other.digest() == self.digest()  # its holes are elsewhere
 
     def digest(self) -> str:
-        """BLAKE3 of the whole file, holes as zeros."""
+        """Return the BLAKE3 digest of the whole file, with holes read as zeros."""
         hasher = blake3()
         at = 0
         for start, data in [*self._parts, (self.size, b"")]:
@@ -129,7 +130,7 @@ def _next_data(fd: int, at: int) -> int | None:
 
 
 def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
-    """Whether a file's bytes live in memory only."""
+    """Return whether a file's bytes live in memory only."""
     try:
         return stat_path(path, root).st_dev in tmpfs_below(root)
     except OSError:
@@ -137,17 +138,17 @@ def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
 
 
 def tmpfs_below(root: Root) -> set[int]:
-    """Device numbers of the tmpfs that a job with this root folder sees."""
+    """Return the device numbers of the tmpfs mounts that a job with this root folder sees."""
     return devices_below(root, ("tmpfs",))
 
 
 def devices_below(root: Root, kinds: Collection[str]) -> set[int]:
-    """Device numbers of the file systems of these types that a job with this root folder sees."""
+    """Return the device numbers of the file systems of these types that a job with this root folder sees."""
     return _devices(root.mountinfo if isinstance(root, ContainerRoot) else _mountinfo(os.getpid()), kinds)
 
 
 def tmpfs_devices(pid: int) -> set[int]:
-    """Device numbers of the tmpfs that a process has mounted."""
+    """Return the device numbers of the tmpfs mounts that a process sees."""
     return _devices(_mountinfo(pid), ("tmpfs",))
 
 
@@ -161,12 +162,12 @@ def _devices(mountinfo: bytes, kinds: Collection[str]) -> set[int]:
 
 @dataclass(frozen=True, slots=True)
 class TmpfsFile:
-    """A linked file on a tmpfs that a process can change."""
+    """A file on a tmpfs that is not deleted, and that a process has open or mapped for writing."""
 
     identity: tuple[int, int]
     """Device and inode."""
     where: str
-    """`fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
+    """How the process holds the file, for messages: `fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
     size: int
     stored_bytes: int
     """Its size without holes, which is how much we read."""
@@ -176,7 +177,7 @@ class TmpfsFile:
 def writable_tmpfs_files(
     pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> list[TmpfsFile]:
-    """The files of a living process that would be carried, each one once."""
+    """Return the tmpfs files that a running process can write, each one once. A take would copy them."""
     base = procfs.PROC / str(pid)
     found: dict[tuple[int, int], TmpfsFile] = {}
     try:
@@ -184,7 +185,7 @@ def writable_tmpfs_files(
     except OSError:
         return []
 
-    def look(path: Path, where: str, mapped: bool) -> None:
+    def add(path: Path, where: str, mapped: bool) -> None:
         with suppress(OSError):  # closed or unmapped meanwhile
             seen = path.stat()
             if seen.st_dev in devices and stat.S_ISREG(seen.st_mode) and seen.st_nlink:
@@ -194,11 +195,11 @@ def writable_tmpfs_files(
 
     for m in mappings:
         if not m.private and m.inode and m.name.startswith("/") and "w" in m.perms:
-            look(base / "map_files" / f"{m.start:x}-{m.end:x}", f"mapping {m.name}", True)
+            add(base / "map_files" / f"{m.start:x}-{m.end:x}", f"mapping {m.name}", True)
     for d in descriptors:
         if d.target.startswith("/") and not d.target.startswith(("/dev/null", "/proc/")):
             with suppress(OSError, ValueError, IndexError):
                 info = (base / "fdinfo" / str(d.fd)).read_text()
                 if int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE:
-                    look(base / "fd" / str(d.fd), f"fd {d.fd} -> {d.target}", False)
+                    add(base / "fd" / str(d.fd), f"fd {d.fd} -> {d.target}", False)
     return list(found.values())

@@ -1,4 +1,4 @@
-"""Recognizing the files of databases by how a job has them open, mapped and locked. Pure."""
+"""Recognizes the files of databases by how a job has them open, mapped and locked. No I/O."""
 
 from __future__ import annotations
 
@@ -10,28 +10,34 @@ from cw_snapshot.snapshot.files.records import FileRecord
 
 _SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
 _COMMON_NAME = re.compile(r"\.(db|sqlite3?|duckdb|mdb|wal)$|/MANIFEST-\d+$")
-"""Any file may be called so. A store that spans files locks one of them, or a file beside them."""
+"""Matches names that databases use, but other files may have too. A database that spans files also locks one
+of them, or a file beside them.
+"""
 _SERVER_FILE = re.compile(
     r"""\.(ibd|wt|aof)$  # InnoDB, WiredTiger, Redis
     | /pg_(wal|xact)/[0-9A-F]+$ | /base/\d+/\d{3,}(_fsm|_vm|\.\d+)?$  # PostgreSQL""",
     re.VERBOSE,
 )
-"""These hold no lock near their files, so only the name tells."""
+"""Matches the files of database servers. These hold no lock near their files, so only the name identifies
+them.
+"""
 _MANIFEST = re.compile(r"MANIFEST-\d+")
 _LEVELDB_LOG = re.compile(r"\d+\.log")
 _LEVELDB_TABLES = (".ldb", ".sst")
 _LOCK_FILE_BYTES = 128
-"""A locked file up to this size is no store: it names the holder of the lock."""
+"""A locked file up to this size is not a database: it only names the holder of the lock."""
 
 
 def _lock_tables(path: str) -> list[str]:
-    """Where SQLite and LMDB keep the table of a data file's readers."""
+    """Return the paths at which SQLite and LMDB keep the table of a data file's readers."""
     beside = [join(dirname(path), "lock.mdb")] if basename(path) == "data.mdb" else []
     return [f"{path}-shm", f"{path}-lock", *beside]
 
 
 def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection[str]) -> bool:
-    """Whether the job maps and locks a file as the table of readers of another one that it has open."""
+    """Return whether the job maps and locks a file as the table of readers of another one that it
+    has open.
+    """
     path = record.path
     candidates = (path.rpartition("-")[0], join(dirname(path), "data.mdb"))
     return (
@@ -42,7 +48,7 @@ def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection
 
 
 def has_companion(path: str, paths: Collection[str], locked: Collection[str]) -> bool:
-    """Whether it is a data file whose journal or lock table is open too, or such a journal."""
+    """Return whether it is a data file whose journal or lock table is open too, or such a journal."""
     return (
         (path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths)
         or any(path + end in paths for end in _SQLITE_COMPANIONS)
@@ -51,7 +57,7 @@ def has_companion(path: str, paths: Collection[str], locked: Collection[str]) ->
 
 
 def has_database_name(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
-    """Whether it has a database's name, and the job's locks don't contradict that.
+    """Return whether a file has a database's name, and the job's locks don't contradict that.
 
     :param locked: None if the locks are not known.
     """
@@ -64,18 +70,20 @@ def has_database_name(path: str, paths: Collection[str], locked: Collection[str]
 
 
 def is_used_like_database(record: FileRecord, locked: Collection[str]) -> bool:
-    """Whether the job locks it and writes it in place."""
+    """Return whether the job has locked a file and writes it in place, as databases do."""
     return record.path in locked and not record.sequential and record.size > _LOCK_FILE_BYTES
 
 
 def is_manifest(path: str) -> bool:
-    """Whether it is LevelDB's or RocksDB's list of files. Whoever opens the store replaces it."""
+    """Return whether a file is LevelDB's or RocksDB's list of files. Whoever opens the database
+    replaces it.
+    """
     return bool(_MANIFEST.fullmatch(basename(path)))
 
 
 def is_written(record: FileRecord, files: Iterable[FileRecord], began: float) -> bool:
-    """Whether data has gone into a database's file since the job began. Many programs open for writing what
-    they only read.
+    """Return whether data has gone into a database's file since the job began. Many programs open for writing
+    what they only read.
 
     :param files: all the job's files.
     :param began: in seconds since 1970.

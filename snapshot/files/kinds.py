@@ -1,4 +1,4 @@
-"""Classifying the files that a job writes, by their use and, where that shows nothing, by name. Pure.
+"""Classifies the files that a job writes: by how it uses them, or else by their names. No I/O.
 
 The kind decides what a restore may do when the file has changed: a log can continue anywhere, a database
 nowhere. A file that is not recognized is plain, and a restore changes it only when asked to.
@@ -21,12 +21,12 @@ HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
 _UNFINISHED = r"\.(tmp|temp|part|partial|incomplete)"
 _TEMPORARY_NAME = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
 _PARTIAL_DOWNLOAD = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
-"""Downloads that can be resumed."""
+"""Matches the names of downloads that can be resumed."""
 _TEMPORARY_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
-"""Suffixes of a stdout that is not a data file."""
+"""Matches the suffixes with which a job's stdout counts as a log, and not as a data file."""
 _LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
@@ -35,17 +35,19 @@ class FileKind(Enum):
     OWN_LOG = auto()
     """The log that `run` gave the job."""
     LOG = auto()
-    """The job never reads it back."""
-    DRAFT = auto()
+    """A log, which the job never reads back."""
+    TEMPORARY = auto()
     """Written under a temporary name, to be renamed over a good file: it must be exact to the byte."""
-    IN_DRAFT_FOLDER = auto()
-    """Its folder is the draft, so it must also match the files there that the job has closed."""
+    IN_TEMPORARY_FOLDER = auto()
+    """Its folder has a temporary name and will be renamed, so it must also match the files there that the job
+    has closed.
+    """
     DATABASE = auto()
     """Part of a structure that the job also caches in memory, and that may span files it has closed."""
     IDLE_SQLITE = auto()
     """A SQLite database with no journal open and no lock. SQLite notices changes between transactions."""
     LOCK_TABLE = auto()
-    """Who reads a database: it holds no data, and its first user initializes it."""
+    """The table of a database's readers. It holds no data, and its first user initializes it."""
 
 
 def kind_of(
@@ -57,7 +59,7 @@ def kind_of(
     hdf5: bool = False,
     locked: Collection[str] | None = None,
 ) -> FileKind:
-    """The kind of a file, by its leading record.
+    """Classify a file, given its primary record (see :func:`.records.primary_record`).
 
     :param paths: the paths of all the job's files.
     :param outputs: where the root's stdout and stderr go.
@@ -88,12 +90,14 @@ def kind_of(
 
 
 def temporary_kind(record: FileRecord) -> FileKind | None:
-    """DRAFT or IN_DRAFT_FOLDER, if a written file is named like one."""
+    """Return TEMPORARY or IN_TEMPORARY_FOLDER if a written file or its folder has a temporary name; else
+    None.
+    """
     *folders, name = PurePosixPath(record.path).parts
     if record.mapped:
         return None
     if record.append:
-        return FileKind.DRAFT if _PARTIAL_DOWNLOAD.search(name) else None
+        return FileKind.TEMPORARY if _PARTIAL_DOWNLOAD.search(name) else None
     if any(map(_TEMPORARY_FOLDER.search, folders[-2:])):
-        return FileKind.IN_DRAFT_FOLDER
-    return FileKind.DRAFT if _TEMPORARY_NAME.search(name) else None
+        return FileKind.IN_TEMPORARY_FOLDER
+    return FileKind.TEMPORARY if _TEMPORARY_NAME.search(name) else None

@@ -1,4 +1,5 @@
-"""The builds of our libraries below a standby folder (docs/internals/standby.md).
+"""Keeps the builds of our libraries in the standby folder, which containers mount
+(docs/internals/standby.md).
 
 All containers of a node load them, and snapshots add to them. So a build is named after its content, never
 changes, and stays only while somebody needs it. The lock and the claims are in the state directory: a
@@ -33,14 +34,14 @@ LIBRARIES = (
 BUILDS, CURRENT = "builds", "current"
 NAME = "[0-9a-f]{64}"
 MAX_BUILD_BYTES = 64 << 20
-"""Of one build; five times ours."""
+"""The size limit of one build; five times the size of ours."""
 MAX_BUILDS_PER_OWNER = 8
-"""That one owner's snapshots may have on a node at a time."""
+"""How many builds one owner's snapshots may have added to a node at a time."""
 _AGENT, _STAGING = "agent", ".draft"
 
 
 class TooManyBuildsError(CwError):
-    """This node has {count} builds of cw-snapshot's libraries from snapshots of {owner}, and takes no more.
+    """This node has {count} builds of cw-snapshot's libraries from snapshots of {owner}, which is the limit.
 
     Fix: end containers of that owner whose jobs other versions have started, or restore on another node.
     """
@@ -50,7 +51,7 @@ class TooManyBuildsError(CwError):
 
 
 def build_name(files: Mapping[str, bytes]) -> str:
-    """The name of the build that has exactly these files."""
+    """Return the name of the build that has exactly these files: a hash of their names and contents."""
     lines = (f"{name} {blake3(data).hexdigest()}\n" for name, data in sorted(files.items()))
     return blake3("".join(lines).encode()).hexdigest()
 
@@ -85,7 +86,7 @@ def _real_folder(path: Path) -> Iterator[Path]:
 
 
 class LibraryBuilds:
-    """Those of one standby folder.
+    """The library builds in one standby folder, and the claims by which running processes keep them there.
 
     :param records: holds the link `folder`, the lock, and a file `BUILD.CLAIMANT` for each claim.
     """
@@ -97,7 +98,8 @@ class LibraryBuilds:
 
     @classmethod
     def publish(cls, registry: Path, folder: Path, installed: Path) -> None:
-        """For an agent that starts: make the `installed` libraries the current build, and drop unused ones.
+        """Make the `installed` libraries the current build, and remove unused builds. An agent calls this
+        when it starts.
 
         :param registry: a private folder, with the records of all standby folders.
         """
@@ -112,7 +114,9 @@ class LibraryBuilds:
 
     @classmethod
     def mounted_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> LibraryBuilds | None:
-        """The standby folder that a container has at `path`, if it is one that an agent offers."""
+        """Return the builds of the standby folder that a container has mounted at `path`; None if no agent
+        has published that folder.
+        """
         for link in registry.glob("*/folder") if registry else ():
             with suppress(OSError):
                 if (
@@ -124,21 +128,21 @@ class LibraryBuilds:
 
     @property
     def current(self) -> str:
-        """The agent's own build."""
+        """The name of the agent's own build."""
         return str((self._builds / CURRENT).readlink())
 
     def claim_current(self, pid: int) -> str:
-        """Keep the agent's own build while a process lives. Returns its name."""
+        """Keep the agent's own build from being removed while process `pid` lives, and return its name."""
         with self._locked() as builds:
             self._claim(build := self.current, pid)
             self._remove_unused(builds)
         return build
 
     def claim(self, build: str, pid: int, owner: str, files: Mapping[str, bytes] | None = None) -> bool:
-        """Keep a build while a process lives. Returns whether it is there.
+        """Keep a build from being removed while process `pid` lives, and return whether the build exists.
 
-        :param files: make it from these, if it is theirs.
-        :raises TooManyBuildsError: its owner has had their share.
+        :param files: create the build from these, if they hash to its name.
+        :raises TooManyBuildsError: the owner has reached the limit of builds.
         """
         with self._locked() as builds:
             self._remove_unused(builds, spared=build)
@@ -155,7 +159,7 @@ class LibraryBuilds:
 
     @contextmanager
     def _locked(self) -> Iterator[Path]:
-        """Yields the folder of the builds, for changing it."""
+        """Lock the builds against other writers, and yield their folder."""
         with (self._records / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             with _real_folder(self._builds) as builds:
@@ -175,9 +179,9 @@ class LibraryBuilds:
             return
         for damaged in (_STAGING, build):
             shutil.rmtree(builds / damaged, ignore_errors=True)
-        with _real_folder(builds / _STAGING) as draft:
+        with _real_folder(builds / _STAGING) as staging:
             for name, data in files.items():
-                with (draft / name).open("xb") as file:
+                with (staging / name).open("xb") as file:
                     file.write(data)
                     os.fchmod(file.fileno(), 0o755)
         (builds / _STAGING).rename(builds / build)

@@ -1,4 +1,4 @@
-"""Which of its files a job has locked, and whether anybody has locked a file now."""
+"""Finds the files that a job has locked, and tests whether any process has locked a file now."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 KEY = "locked_files"
-"""In a tree's metadata: the result of :func:`locked_paths`. Older snapshots lack it."""
-_FLOCK = struct.Struct("hhqqi4x")
+"""The key of the result of :func:`locked_paths` in a tree's metadata. Older snapshots lack it."""
+FLOCK = struct.Struct("hhqqi4x")
 """struct flock (fcntl(2)): type, whence, start, length, pid."""
 
 
 def locked_paths(folder: Path, files: Iterable[FileRecord]) -> list[str]:
-    """The paths of those `files` on which the job holds a lock of any kind, by criu's images in `folder`."""
+    """Return the paths of those `files` on which the job holds any lock, according to criu's images in
+    `folder`.
+    """
     holders: dict[int, set[int]] = {}
     for lock in images.locks(folder):
         holders.setdefault(lock.pid, set()).add(lock.fd)
@@ -31,15 +33,16 @@ def locked_paths(folder: Path, files: Iterable[FileRecord]) -> list[str]:
 
 
 def is_locked(path: str, root: Root) -> bool:
-    """Whether a process has locked any byte of a regular file, as every user of a lock table does. True if
-    that can't be found out."""
+    """Return whether a process has locked any byte of a regular file, as every user of a lock table does.
+    True if that can't be found out.
+    """
     try:
         with open_path(path, root) as file:
             fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+            found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
         finally:
             os.close(fd)
     except OSError:
         return True
-    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
+    return bool(FLOCK.unpack(found)[0] != fcntl.F_UNLCK)

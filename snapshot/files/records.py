@@ -16,9 +16,11 @@ from cw_snapshot.snapshot.criu import images
 VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The contents of these folders are gone after a reboot, and missing on every other node."""
 KERNEL_FS_PREFIXES = ("/proc/", "/sys/")
-"""The kernel generates these files when they are read; criu restores them itself."""
+"""The kernel generates the files below these folders when they are read, so a snapshot never stores them."""
 OLD_COPIES = "old-libraries"
-"""The folder of an incarnation that has its copies of updated libraries; see :mod:`..libraries`."""
+"""The name of the folder in which an incarnation keeps the snapshot's copies of libraries that the node has
+updated; see :mod:`..libraries`.
+"""
 OLD_COPY = re.compile(rf"(?P<folder>.*?/{OLD_COPIES})/\d+(?P<origin>/.+)", re.DOTALL)
 _OWN_BINARIES = (
     "cw-ranks",
@@ -35,9 +37,9 @@ class FileRecord:
     """One regular file that the job has open or mapped."""
 
     id: int
-    """Its id in files.img."""
+    """The file's id in criu's files.img."""
     path: str
-    """Absolute, in the job's mount namespace."""
+    """The absolute path, in the job's mount namespace."""
     flags: int
     pos: int
     size: int
@@ -47,7 +49,7 @@ class FileRecord:
     mtime_ns: int = 0
     dev: int = 0
     ino: int = 0
-    """With `dev`, identifies the file at the stop; 0 if it was not inspected then."""
+    """With `dev`, identifies the file that the job had in the pause; 0 if it was not inspected then."""
     build_id: str = ""
     digest: str = ""
     """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
@@ -56,9 +58,9 @@ class FileRecord:
     mapped: bool = False
     """Some process of the job has it mapped shared and writable."""
     carried: str = ""
-    """Stream of the snapshot that has its bytes, or empty."""
+    """The name of the snapshot's stream that has the file's contents; empty if they are not stored."""
     settled: bool = False
-    """It is written :attr:`in_place`, and any change after the stop shows in its time."""
+    """The job writes it :attr:`in_place`, and any change after the snapshot will show in its mtime."""
 
     @property
     def writable(self) -> bool:
@@ -71,14 +73,15 @@ class FileRecord:
 
     @property
     def is_own_binary(self) -> bool:
-        """Whether it is cw-ranks or a library of ours within a job. Every installation has another build
-        of them, so snapshots carry them."""
+        """Whether it is cw-ranks or one of our libraries. Every installation has another build of these, so
+        snapshots store them.
+        """
         name = self.path.rpartition("/native/")[2]
         return name in _OWN_BINARIES and not (self.writable or self.uid or self.mode & 0o6000)
 
     @property
     def sequential(self) -> bool:
-        """Whether the job writes at its end."""
+        """Whether the job writes at the end of the file."""
         return self.writable and not self.mapped and (self.append or self.pos >= self.size)
 
     @property
@@ -90,12 +93,13 @@ class FileRecord:
 
     @property
     def mtime_is_reliable(self) -> bool:
-        """Whether an unchanged mtime means unchanged bytes (:mod:`.written.times`). Older versions made a
-        digest, and set `settled` only for mapped files."""
+        """Whether an unchanged mtime means unchanged bytes (see :mod:`.take.mtimes`). Older versions made a
+        digest, and set `settled` only for mapped files.
+        """
         return self.settled or not self.in_place or bool(self.digest and not self.mapped)
 
     def is_same_file(self, now: os.stat_result) -> bool:
-        """Whether `now` is of the very file of the stop."""
+        """Return whether `now` describes the same inode that the job had at the snapshot."""
         return stat.S_ISREG(now.st_mode) and (now.st_dev, now.st_ino) == (self.dev, self.ino)
 
     def to_json(self) -> dict[str, Any]:
@@ -108,7 +112,7 @@ class FileRecord:
 
 
 def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
-    """A record with what `stat` adds to criu's images."""
+    """Return the record completed with what stat(2) knows and criu's images don't."""
     return replace(
         record,
         size=record.size or now.st_size,
@@ -122,8 +126,9 @@ def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
 
 
 def records_in_images(folder: Path) -> list[FileRecord]:
-    """The regular files named in the images in `folder`. Deleted files are not among them: criu
-    carries those itself (ghost files). Nor are external ones, which a restore hands to criu."""
+    """Return the regular files named in criu's images in `folder`. Deleted files are left out, since criu
+    stores those itself (ghost files). So are external ones, which a restore hands to criu.
+    """
     deleted = images.remapped(folder)
     found = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
@@ -143,7 +148,9 @@ def records_in_images(folder: Path) -> list[FileRecord]:
 
 
 def directories(folder: Path) -> list[str]:
-    """Directories that the job has open or works in, without deleted ones: criu creates those temporarily."""
+    """Return the directories that the job has open or works in, except deleted ones, which criu creates
+    temporarily.
+    """
     deleted = images.remapped(folder)
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
@@ -152,23 +159,25 @@ def directories(folder: Path) -> list[str]:
 
 
 def absolute(name: str | bytes) -> str:
-    """The path of a file from its name in an image."""
+    """Convert a file's name in criu's images to an absolute path."""
     path = os.fsdecode(name)  # protobuf gives bytes where a name is not UTF-8
     return path if path.startswith("/") else "/" + path
 
 
 def path_under(root: Path, path: str) -> Path:
-    """A path to a file of the job, for messages. To reach the file, use `trusted_paths`."""
+    """Return our path to a file of the job, for use in messages only. To open the file, use
+    `trusted_paths`.
+    """
     return root / path.lstrip("/")
 
 
 def is_volatile(path: str) -> bool:
-    """Whether it is below one of :data:`VOLATILE`, and must be recreated there."""
+    """Return whether a path is below one of :data:`VOLATILE`, so that a restore may have to recreate it."""
     return any(path.startswith(f"{top}/") for top in VOLATILE) and not OLD_COPY.fullmatch(path)
 
 
 def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
-    """The records of each file: it has one for each time it was opened."""
+    """Group records by path. A file has one record for each time that it was opened."""
     groups: dict[str, list[FileRecord]] = {}
     for record in found:
         groups.setdefault(record.path, []).append(record)
@@ -176,9 +185,12 @@ def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
 
 
 def primary_record(group: Sequence[FileRecord]) -> FileRecord:
-    """The record that decides for a file that is open several times. Random writers rank first, then
-    appenders, then readers. One that writes at the end counts as :attr:`~FileRecord.in_place` if another
-    reads or writes in place: it is returned with the access mode O_ACCMODE, which tells it from O_RDWR."""
+    """Return the record that decides what happens to a file that is open several times.
+
+    Random writers rank first, then appenders, then readers. A writer at the file's end counts as
+    :attr:`~FileRecord.in_place` if another record reads or writes in place. It is then returned with the
+    access mode O_ACCMODE, which distinguishes it from O_RDWR.
+    """
     first = max(group, key=lambda r: (r.writable, not r.append, r.sequential))
     if first.writable and not (first.in_place or first.append):
         others = any(r.in_place or r.flags & images.O_ACCMODE != os.O_WRONLY for r in group)
@@ -187,5 +199,5 @@ def primary_record(group: Sequence[FileRecord]) -> FileRecord:
 
 
 def primary_records(found: Iterable[FileRecord]) -> list[FileRecord]:
-    """The :func:`primary_record` of each file."""
+    """Return the :func:`primary_record` of each file."""
     return [primary_record(group) for group in group_by_path(found).values()]

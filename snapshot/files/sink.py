@@ -1,4 +1,4 @@
-"""Writing to files."""
+"""Writes the pieces of a snapshot's stream into a file."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class FileSink:
         write_pieces(self._fd, pieces)
 
     def zero(self, start: int, nbytes: int) -> None:
-        """A new file is zero where nothing was written."""
+        """Do nothing, because a new file reads as zeros wherever nothing was written."""
 
     def close(self) -> None:
         os.close(self._fd)

@@ -1,4 +1,5 @@
-"""Files of /proc and /sys that a job holds, and what each means on the node of a restore.
+"""Records the files of /proc and /sys that a job holds, and finds their counterparts on the node of a
+restore.
 
-docs/internals/kernel-files.md has the rules and their reasons.
+Start at `rules.py`. docs/internals/kernel-files.md has the reasons.
 """

@@ -1,4 +1,6 @@
-"""Files of a job's control group and its ancestors, named so that they can be found in another group."""
+"""Names the files of a job's cgroup and its ancestors relative to that group, so that a restore finds them in
+another.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
 
 TOP = -1
-"""As :attr:`CgroupFile.up`: the top of the hierarchy, however deep the job is."""
+"""The value of :attr:`CgroupFile.up` for the top of the hierarchy, however deep the job's group is."""
 
 _RENAMED = {
     "memory.current": "memory.usage_in_bytes",
@@ -29,36 +31,40 @@ _V1_UNLIMITED = (1 << 63) - procfs.PAGE_SIZE
 _PERIOD = "100000"
 
 ReadText = Callable[[Path], str | None]
-"""Gives a file's text, or None if there is no such file."""
+"""Returns a file's text, or None if there is no such file."""
 
 
 @dataclass(frozen=True, slots=True)
 class CgroupFile:
-    """A file's place, seen from the job's own group."""
+    """The position of a cgroup file relative to the job's own group."""
 
     version: int
     controller: str
     up: int
-    """0 for its own group, 1 for the parent, and so on; or :data:`TOP`."""
+    """How many levels above the job's group it is: 0 for its own group, 1 for the parent, and so on; or
+    :data:`TOP`.
+    """
     name: str
-    """Relative to that group's folder."""
+    """The file's path relative to that group's folder."""
 
 
 @dataclass(frozen=True, slots=True)
 class CgroupView:
-    """The groups of some processes, at the paths by which they see them."""
+    """The cgroups of some processes, with the mounts through which they see them."""
 
     mounted: tuple[Hierarchy, ...] = ()
     memberships: tuple[str, ...] = ()
-    """Texts like /proc/PID/cgroup."""
+    """The contents of /proc/PID/cgroup of each process."""
 
     def folders(self, controller: str, version: int) -> list[Path]:
-        """The first process's group and its ancestors."""
+        """Return the folders of the first process's group and its ancestors."""
         mounted = [h for h in self.mounted if h.version == version]
         return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
 
     def locate(self, path: str) -> CgroupFile | None:
-        """None for a file of another group, or of no group."""
+        """Return a path's position relative to the job's group; None for a file of another group, or of no
+        group.
+        """
         return min(
             self._matches(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None
         )
@@ -80,7 +86,9 @@ class CgroupView:
 
 
 def of_processes(pids: Iterable[int]) -> CgroupView:
-    """The mounts are the first one's. Processes that have exited are left out."""
+    """Read the cgroups of these processes, and the first one's mounts. Processes that have exited are left
+    out.
+    """
     mounted: list[Hierarchy] = []
     memberships = []
     with cgroups.node_cgroup_view():  # the kernel writes both files for the reader's cgroup namespace
@@ -93,7 +101,7 @@ def of_processes(pids: Iterable[int]) -> CgroupView:
 
 
 def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
-    """Where `groups` may have a file of the same meaning, the best place first."""
+    """Yield the paths at which `groups` may have a file with the same meaning, the best first."""
     folders = _from_level(file, groups.folders(file.controller, file.version))
     # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
     yield from (folder / file.name for folder in folders[: None if file.name in _LIMITS else 1])
@@ -104,7 +112,9 @@ def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
 
 
 def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | None:
-    """For a file with a limit that `groups` lacks: what it would say there. None for other files."""
+    """Return the text that a CPU or memory limit file would have in `groups`, which lacks it; None for other
+    files.
+    """
     if (form := _LIMITS.get(file.name)) is None:
         return None
 

@@ -1,4 +1,4 @@
-"""/proc and /sys of this node, as a job and its owner see them."""
+"""Looks up files of /proc and /sys on this node, as a restored job and its owner would see them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupView
 
 
 class LocalKernelView:
-    """A :class:`.rules.Node`. Use it in the job's network namespace.
+    """Implements :class:`.rules.KernelView` for this node. Use it in the job's network namespace.
 
     :param owner: the uid of a job that is in no container.
     :param member: a process of the groups that the job will be in, unless `root` is a container's.
@@ -40,7 +40,9 @@ class LocalKernelView:
         return credentials.of_account(self._owner) if self._owner else None
 
     def _root_for(self, path: str) -> Root:
-        """We have no pid in the job's /proc."""
+        """Return the root folder in which to look up a path. /proc/thread-self needs our own, because we have
+        no pid in the job's /proc.
+        """
         return ROOT if path.startswith("/proc/thread-self/") else self._root
 
     def why_missing(self, path: str) -> str:
@@ -69,7 +71,9 @@ class LocalKernelView:
         return ""
 
     def read(self, path: Path) -> str | None:
-        """Only a cgroup's file: a sandbox's user can mount any other in its place."""
+        """Return the text of a cgroup file, or None. Any other file is refused: a sandbox's user can mount
+        one in its place.
+        """
         with suppress(OSError), open_path(path, self._root) as held:
             kinds = {m.kind for m in visible_to(self._member).values() if m.device == held.stat.st_dev}
             if kinds & {"cgroup", "cgroup2"} and held.path.readlink().name == path.name:

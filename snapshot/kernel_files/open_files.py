@@ -1,4 +1,4 @@
-"""The files of /proc and /sys in criu's images, and their record in a snapshot's metadata."""
+"""Finds the files of /proc and /sys in criu's images, and records them in a snapshot's metadata."""
 
 from __future__ import annotations
 
@@ -17,37 +17,45 @@ from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupFile, CgroupView, of_processes
 
 KEY = "kernel_files"
-"""In a tree's metadata."""
+"""The key of the list of :class:`KernelFile` in a tree's metadata."""
 
 TASK_PATH = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
-"""Groups: a pid, a thread's id if any, and the name below."""
+"""Matches a path below /proc/PID. Its groups are the pid, the thread's id if any, and the rest of
+the path.
+"""
 
 
 class KernelFileKind(StrEnum):
-    """Whose file it is."""
+    """What a file of /proc or /sys belongs to."""
 
     NODE = "node"
     PROCESS = "process"
-    """Of a process of the job, or of its init."""
+    """A file of one of the job's processes, or of its init."""
     THREAD = "thread"
-    """It does not exist yet when criu opens files: a thread's file, or one about a descriptor or mapping."""
+    """A file that does not exist yet when criu opens files: a thread's, or one about a descriptor
+    or mapping.
+    """
     ENDED = "ended"
-    """Of a task that has exited, or is not part of the job."""
+    """A file of a task that has exited, or is not part of the job."""
 
 
 @dataclass(frozen=True, slots=True)
 class KernelFile:
-    """One open file, working directory or inotify watch."""
+    """A file of /proc or /sys that the job has open, works in, or watches with inotify."""
 
     path: str
     kind: KernelFileKind
     writes: bool = False
     folder: bool = False
     pinned: bool = False
-    """It is more than a descriptor: mapped, in an epoll set, in flight, or a working directory."""
+    """Whether more than a descriptor refers to it: it is mapped, in an epoll set, in flight, or a working
+    directory.
+    """
     watch: bool = False
     denied: bool = False
-    """Its holder could not open it again: it is of a process that is no longer dumpable (prctl(2))."""
+    """Whether its holder could not open it again, because it is a file of a process that is no longer
+    dumpable (prctl(2)).
+    """
     group: CgroupFile | None = None
 
 
@@ -61,18 +69,20 @@ class ProcessFd:
 
 
 class KernelFileImages:
-    """The kernel's files in criu's images in `folder`. :attr:`entries` is empty if there are none."""
+    """The files of /proc and /sys in criu's images in `folder`. :attr:`entries` is empty if there
+    are none.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.entries: list[Any] = []
         self.files: list[tuple[Any, KernelFile]] = []
         self.watches: list[tuple[Any, KernelFile]] = []
         self.descriptors: dict[int, list[ProcessFd]] = defaultdict(list)
-        """By the id of the open file."""
+        """The descriptors that refer to each open file, by the file's id."""
         data = (folder / "files.img").read_bytes()
         if not any(
             top[1:-1].encode() + b"/" in data for top in KERNEL_FS_PREFIXES
-        ):  # a move's pause gets here
+        ):  # keeps a migration's pause short
             return
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         regs = [
@@ -105,7 +115,9 @@ class KernelFileImages:
             self.watches.append((handle, KernelFile(path, kind_of(path, threads, fds), watch=True)))
 
     def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
-        """The files of such a process belong to root, and only it passes their ptrace check (proc_pid(5))."""
+        """Return whether a file's holder could not reopen it because its process is not dumpable. The files
+        of such a process belong to root, and only it passes their ptrace check (proc_pid(5)).
+        """
         match = TASK_PATH.fullmatch(absolute(reg.name))
         process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
         if (
@@ -119,7 +131,9 @@ class KernelFileImages:
         return any(core.thread_core.creds.fsuid for core in cores)
 
     def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
-        """Each process's descriptors, and the ids of files that epoll sets or mappings refer to."""
+        """Return each process's descriptor numbers, and the ids of the files that epoll sets or mappings
+        refer to.
+        """
         polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
         fds, pinned = {}, set()
         for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
@@ -137,7 +151,10 @@ class KernelFileImages:
 def kind_of(
     path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]
 ) -> KernelFileKind:
-    """:param threads, fds: by the pids of the job's processes."""
+    """Classify a path of /proc or /sys.
+
+    :param threads, fds: the thread ids and descriptor numbers of the job's processes, by pid.
+    """
     if not (match := TASK_PATH.fullmatch(path)):
         return KernelFileKind.NODE
     pid, name = int(match[1]), match[3] or ""
@@ -156,10 +173,10 @@ def kind_of(
 
 
 def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[KernelFile]:
-    """At a take.
+    """List the files of /proc and /sys that the job holds, for a take to record.
 
-    :param root: the groups of the job's root.
-    :param pids: its processes, which may be in others.
+    :param root: the cgroups of the job's root process.
+    :param pids: the job's processes, which may be in other cgroups.
     """
     found = KernelFileImages(folder)
     different = dict.fromkeys(held for _, held in (*found.files, *found.watches))
@@ -176,7 +193,7 @@ def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
-    """Empty for a snapshot of a release that did not record them."""
+    """Read the recorded files from a tree's metadata. Snapshots of older releases have none."""
     return [
         KernelFile(
             **one

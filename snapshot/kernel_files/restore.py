@@ -1,4 +1,6 @@
-"""Carrying out the decisions about files of /proc and /sys: in criu's images, then in the restored tasks."""
+"""Restores a job's files of /proc and /sys: first by editing criu's images, then by calls in the restored
+tasks.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ CODE = "kernel-file"
 _REFUSALS = {
     KernelFileAction.REFUSE: (
         CODE,
-        "the job holds a file of /proc or /sys that it can't have here",
+        "the job holds a file of /proc or /sys that can't be opened for it on this node",
         "restore it on a node, and in a control group, where its owner can open this file",
     ),
     KernelFileAction.CONSENT: (
@@ -49,7 +51,7 @@ _REFUSALS = {
     ),
 }
 _PROCFS = 2
-"""criu/images/remap-file-path.proto."""
+"""criu's remap type for a file of an exited process (criu/images/remap-file-path.proto)."""
 _REMAP_HEAD = bytes.fromhex("19435654 54391359")
 """criu/include/magic.h: IMG_COMMON_MAGIC, REMAP_FPATH_MAGIC."""
 _NO_TASK = "/proc/0"
@@ -67,7 +69,9 @@ class KernelFileNotOpenedError(CwError):
 
 
 def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
-    """Refusals. A watch that can't come back is reported to the job as a deletion instead."""
+    """Return a refusal for each file that can't be restored. A watch causes none: the job sees a deletion
+    instead.
+    """
     lines = {
         (d.act, f"{d.held.path}: {d.text}"): None
         for d in decisions
@@ -80,9 +84,10 @@ def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
 
 
 class RestoredKernelFiles:
-    """Call the methods in the order they are defined, and the first two in the job's network namespace.
+    """Restores one tree's files of /proc and /sys. Call the methods in the order they are defined, and the
+    first two in the job's network namespace.
 
-    :param root, owner: the job's.
+    :param root, owner: the job's root folder, and its owner's uid.
     :param trust: as for :func:`.rules.decide`.
     """
 
@@ -91,14 +96,18 @@ class RestoredKernelFiles:
         self._node = LocalKernelView(root, owner, os.getpid())
         self._trust = trust
         self.deferred: dict[int, list[str]] = defaultdict(list)
-        """cw-reopen's arguments, by the pids in the images."""
+        """The files that each process must open itself, as arguments of cw-reopen, by its pid in
+        the images.
+        """
 
     def plan(self) -> list[Finding]:
-        """Refusals, by the metadata."""
+        """Return the refusals that follow from the snapshot's metadata. Nothing is changed."""
         return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
 
     def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
-        """Edit criu's images. Returns refusals by them, whatever the metadata has said."""
+        """Edit criu's images for this node, and return the refusals that follow from the images, whatever the
+        metadata said.
+        """
         found, decisions = KernelFileImages(folder), []
         groups = {held.path: held.group for held in self._recorded}
 
@@ -135,7 +144,9 @@ class RestoredKernelFiles:
         reg.name, reg.flags, reg.pos = os.devnull, os.O_RDONLY, 0
 
     def reopen(self, stopped: Tree, limit: timedelta) -> None:
-        """When criu has left the tasks stopped: have them open what is :attr:`deferred`."""
+        """Make the restored processes open the :attr:`deferred` files. Call it when criu has detached and
+        left them stopped.
+        """
         pids = {member.ns_pid: member.pid for member in stopped.members}
         for ns_pid, words in self.deferred.items():
             pid = pids[ns_pid]
@@ -145,12 +156,14 @@ class RestoredKernelFiles:
             try:
                 subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
             except subprocess.SubprocessError as error:
-                told = os.fsdecode(getattr(error, "stderr", None) or b"").splitlines()
-                raise KernelFileNotOpenedError(pid=ns_pid, evidence=told or [str(error)]) from error
+                errors = os.fsdecode(getattr(error, "stderr", None) or b"").splitlines()
+                raise KernelFileNotOpenedError(pid=ns_pid, evidence=errors or [str(error)]) from error
 
 
 def for_plain_criu(folder: Path) -> list[KernelFile]:
-    """Make the edits that do not depend on the node. Returns the files that criu will open."""
+    """Make the edits to the images that do not depend on the node, for an export. Returns the files that criu
+    will open.
+    """
     _store(folder, found := KernelFileImages(folder))
     return [held for _, held in found.files if held.kind is not KernelFileKind.ENDED]
 
@@ -172,8 +185,10 @@ def _store(folder: Path, found: KernelFileImages) -> None:
 
 
 def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]) -> Iterator[Any]:
-    """Rename each to a file of a process that criu makes for a moment (criu/files-reg.c,
-    collect_remap_dead_process). That has no threads and descriptors, and runs as root."""
+    """Point the files of exited tasks at a process that criu creates for a moment, and yield the remap
+    entries (criu/files-reg.c, collect_remap_dead_process). That process has no threads or descriptors, and
+    runs as root.
+    """
     tasks = images.tasks(folder) if files else []
     used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
     spare = next(pid for pid in count(2) if pid not in used)

@@ -1,6 +1,4 @@
-"""What a file of /proc or /sys becomes in a restore. Decisions only: :class:`KernelView` supplies the
-facts.
-"""
+"""Decides how each file of /proc or /sys is restored. No I/O: a :class:`KernelView` answers the questions."""
 
 from __future__ import annotations
 
@@ -20,9 +18,13 @@ _UNPRIVILEGED_FILE = re.compile(
     r"/sys/(?!kernel/(debug|tracing|security)/|.*/config$).*"
     r"|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|vmstat|diskstats|pressure/\w+)"
 )
-"""Both: reading them does not depend on who has opened them. Other files keep their opener's rights."""
+"""Like :data:`UNPRIVILEGED_TASK_FILE`, matches files that read the same whoever opened them. Other files keep
+their opener's rights.
+"""
 _CLASS_DEVICE = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|drm)/([^/]+)(/.*|)")
-"""Devices that programs know by their name in /sys/class. The path above differs between nodes."""
+"""Matches the devices that programs know by their name in /sys/class. Their path below /sys/devices differs
+between nodes.
+"""
 _NOT_DUMPABLE = "its process has stopped being dumpable, so the job could not open it again"
 
 
@@ -36,7 +38,7 @@ class KernelFileAction(Enum):
     END = auto()
     """It becomes a file of a process that has exited."""
     CONSENT = auto()
-    """Only root could give it to the job."""
+    """Only root could open it for the job, so the restore needs `--trust`."""
     REFUSE = auto()
 
 
@@ -46,11 +48,11 @@ class KernelFileDecision:
     act: KernelFileAction
     path: str = ""
     text: str = ""
-    """The constant, or the reason for no."""
+    """The file's fixed text for CONSTANT, or the reason for CONSENT and REFUSE."""
 
 
 class KernelView(Protocol):
-    """/proc and /sys as the restored job will see them."""
+    """Answers questions about /proc and /sys as the restored job will see them."""
 
     @property
     def groups(self) -> CgroupView: ...
@@ -60,21 +62,24 @@ class KernelView(Protocol):
         """Whether the job's owner is the node's root."""
 
     def why_missing(self, path: str) -> str:
-        """Empty if it is there."""
+        """Return why a path can't be found, or "" if it exists."""
 
     def why_denied(self, path: str, *, writes: bool) -> str:
-        """Empty if the job's owner may open it."""
+        """Return why the job's owner may not open a path, or "" if they may."""
 
     def read(self, path: Path) -> str | None: ...
 
     def device(self, kind: str, name: str) -> str:
-        """Where /sys/class/KIND/NAME leads, or empty."""
+        """Return the target of the link /sys/class/KIND/NAME, or ""."""
 
 
 def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> KernelFileDecision:
-    """:param trust: the job may keep what root had opened for it, at the same path."""
+    """Decide how to restore one file of /proc or /sys.
+
+    :param trust: the job may keep what root had opened for it, at the same path.
+    """
     if os.path.normpath(held.path) != held.path:
-        return KernelFileDecision(held, KernelFileAction.REFUSE, text="it has no plain path")
+        return KernelFileDecision(held, KernelFileAction.REFUSE, text="its path is not normalized")
     if held.kind is KernelFileKind.ENDED:
         return KernelFileDecision(held, KernelFileAction.END)
     task = TASK_PATH.fullmatch(held.path)

@@ -1,4 +1,4 @@
-"""Giving a restored job the snapshot's copy of each library that its node has in another version.
+"""Gives a restored job the snapshot's copy of each library that its node has in another version.
 
 The copies go into the incarnation's folder, which only root can enter: the job gets its mappings back, and
 nobody gets a file. The node's own files are never touched.
@@ -29,23 +29,29 @@ _Version = tuple[str, int, str, int, int]
 
 
 def _version(record: FileRecord) -> _Version:
-    """Tells a file in the last skeleton of a move from another one that the first had at its path."""
+    """Return a key that distinguishes a file in a migration's final skeleton from another that the pre-copy
+    had at the same path.
+    """
     return record.path, record.size, record.build_id, record.ino, record.mtime_ns
 
 
 def original_path(record: FileRecord) -> str:
-    """Where the job had loaded a file from, even if it has a copy since an earlier restore."""
+    """Return the path from which the job first loaded a file, even if it has used a copy since an earlier
+    restore.
+    """
     return match["origin"] if (match := OLD_COPY.fullmatch(record.path)) else record.path
 
 
 def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
-    """Whether a library's package is not installed, or not mounted. The job would soon miss more of it than
-    a copy can replace."""
+    """Return whether a library's package is not installed, or not mounted. The job would soon miss more of it
+    than a copy can replace.
+    """
     return original_path(record) == record.path and folder_gone(record.path, root)
 
 
 class LibraryCopies:
-    """The copies of one restore or move. Call the methods in the order they are defined.
+    """Supplies the snapshot's library copies in one restore or migration. Call the methods in the order they
+    are defined.
 
     :param own: the incarnation's folder; for a plan it need not exist.
     """
@@ -58,12 +64,14 @@ class LibraryCopies:
         self._supplied = False
 
     def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
-        """Note the copies that come with a skeleton. Those of an earlier one stay."""
+        """Note which copies come with a skeleton. Those of an earlier skeleton stay available."""
         copies = metadata.get(KEY, {})
         self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
 
     def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
-        """Put a copy in the place of each refusal that it can avert. Nothing is changed."""
+        """Return the decisions, using the snapshot's copy of a library wherever that avoids a refusal. No
+        file is changed.
+        """
         return [self._substitute(decision) for decision in decisions]
 
     def _substitute(self, decision: FileDecision) -> FileDecision:
@@ -78,7 +86,7 @@ class LibraryCopies:
             or not (refused or original_path(record) != record.path)
         ):
             return decision
-        if version not in self._decided:  # a move compares contents only ahead of its pause
+        if version not in self._decided:  # a migration compares contents only before its pause
             self._decided[version] = self._decide(record)
         return FileDecision(record, *self._decided[version])
 
@@ -93,7 +101,9 @@ class LibraryCopies:
             return FileAction.REFUSE, f"the job needs its old copy, but {nearest} is mounted noexec: {fix}"
         return FileAction.OLD_COPY, why
 
-    def write_copies(self, decisions: Sequence[FileDecision], pour: WriteStoredFile, images: Path) -> None:
+    def write_copies(
+        self, decisions: Sequence[FileDecision], write_stored: WriteStoredFile, images: Path
+    ) -> None:
         """Write the copies that are not there yet, and put their names into criu's images."""
         edits = {}
         for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
@@ -108,19 +118,19 @@ class LibraryCopies:
                 )
                 # Numbered: a job's older and newer processes may have two builds from one path.
                 path = redirected_path(copy, self._folder / str(len(self._made)))
-                create(ROOT, path, copy, partial(pour, copy))
+                create(ROOT, path, copy, partial(write_stored, copy))
                 self._made[version] = path
             edits[record.id] = ImageEdit(name=str(self._made[version]), any_size=bool(record.mode & SET_ID))
         edit_images(images, edits)
 
     def remove(self) -> None:
-        """The job will not run."""
+        """Delete the copies, because the job will not run."""
         if self._supplied:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
-    """For the user: which of the node's updates the job lacks."""
+    """Return a note for the user that lists the libraries whose updates on this node the job lacks."""
     paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
     what = (
         "until it is restarted, the job runs on the snapshot's copies of these, without this node's updates"

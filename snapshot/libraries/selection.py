@@ -1,4 +1,4 @@
-"""Which mapped files a snapshot has a copy of. Pure.
+"""Chooses the mapped libraries that a snapshot stores a copy of. No I/O.
 
 Names decide what belongs to the system. Asking dpkg or rpm takes up to seconds, and they don't know what
 their scripts generate, such as locale-archive.
@@ -15,9 +15,11 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
 _OWN_FILE_BYTES = 4 << 20
 _OWN_TOTAL_BYTES = 32 << 20
-"""Of libraries in no package. A Python environment has gigabytes, and patching a node leaves it alone."""
+"""The limit on libraries that belong to no system package. A Python environment has gigabytes of them, and
+patching a node leaves it alone.
+"""
 _MAX_FILES = 512
-"""Each costs a descriptor until it is stored."""
+"""The limit on the number of copies. Each costs a descriptor until it is stored."""
 
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
 _DRIVER = re.compile(
@@ -36,24 +38,28 @@ class MappedLibrary:
     path: str
     size: int
     code: bool
-    """A mapping of it is executable."""
+    """Whether any mapping of the file is executable."""
     old_copy: bool = False
-    """A restore gave it to the job, so no other node has it."""
+    """Whether it is a copy that an earlier restore gave to the job, so that no other node has it."""
 
 
 def is_system(path: str) -> bool:
-    """Whether it lies where only the system's packages install."""
+    """Return whether a path lies where only the system's packages install files."""
     return bool(_SYSTEM.match(path))
 
 
 def is_driver(path: str) -> bool:
-    """Whether it is part of the GPU driver or of rdma-core, which must fit the node's kernel and devices."""
+    """Return whether it is part of the GPU driver or of rdma-core, which must fit the node's kernel and
+    devices.
+    """
     return bool(_DRIVER.fullmatch(path)) or is_driver_file(path)
 
 
 def choose(mapped: Iterable[MappedLibrary], budget: int) -> list[MappedLibrary]:
-    """Old copies whatever their size; within `budget` bytes, the system's files, then the job's own small
-    libraries. The smallest come first, so that one large library does not displace libc."""
+    """Choose the libraries to copy: copies from an earlier restore whatever their size; then, within `budget`
+    bytes, the system's files and the job's own small libraries. The smallest come first, so that one large
+    library does not displace libc.
+    """
     files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))
     # A restore would take the name of a user's file for its origin, and tell that user what is there.
     others = [m for m in files if not OLD_COPY.fullmatch(m.path)]

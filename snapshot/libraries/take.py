@@ -1,4 +1,4 @@
-"""Copying a job's mapped libraries into its snapshot, after the pause.
+"""Copies a job's mapped libraries into its snapshot, after the pause.
 
 A library is opened through a mapping of the job: its name may lead to the update by now, or to a file that
 the job's user may not read. A copy that can't be made is left out, since most restores need none.
@@ -26,11 +26,11 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.libraries.selection import MappedLibrary, choose, is_system
 
 KEY = "library_copies"
-"""In a tree's metadata: the stream of each copy, by the path in the file's records."""
+"""The key in a tree's metadata for the stream name of each copy, by the library's path."""
 
 
 class LibrarySource:
-    """An open library as a source like those of `spool`. It is not held in memory."""
+    """An open library that is stored like any other source of pages, without being held in memory."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -38,7 +38,7 @@ class LibrarySource:
         self._failed = False
         self.size = self._opened.st_size
         self.intact = False
-        """It has been read whole, and did not change meanwhile."""
+        """Whether the file has been read whole, and did not change meanwhile."""
 
     def runs(self) -> Runs:
         return [(0, -(-self.size // STORED_PAGE) * STORED_PAGE)]
@@ -59,7 +59,7 @@ class LibrarySource:
         self.close()
 
     def in_memory(self) -> FileContents:
-        """Read all of it now."""
+        """Read the whole library into memory, and close it."""
         data = bytearray(self.size)
         self.read_into(0, memoryview(data))
         self.finish()
@@ -72,7 +72,7 @@ class LibrarySource:
 
 
 class TakenLibraries:
-    """Call the methods in the order they are defined."""
+    """Copies a job's libraries during one take. Call the methods in the order they are defined."""
 
     def __init__(self) -> None:
         self._opened: dict[str, tuple[str, LibrarySource]] = {}
@@ -80,7 +80,7 @@ class TakenLibraries:
     def open(
         self, folder: Path, members: Iterable[TreeProcess], records: Sequence[FileRecord], budget: int
     ) -> dict[str, LibrarySource]:
-        """The libraries to store, by stream name.
+        """Choose and open the libraries to store, and return them by stream name.
 
         :param folder: criu's images.
         """
@@ -104,7 +104,7 @@ class TakenLibraries:
 
     @property
     def copied(self) -> dict[str, str]:
-        """Once they have been read: the streams of the copies that are right, by path."""
+        """The stream name of each library that has been read intact, by path."""
         return {path: stream for path, (stream, source) in self._opened.items() if source.intact}
 
     def metadata(self) -> dict[str, Any]:
@@ -116,9 +116,9 @@ class TakenLibraries:
 
 
 def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: int) -> list[MappedLibrary]:
-    """What a take would copy now.
+    """Return the libraries that a take would copy now.
 
-    :param mappings: of the job's processes, by pid.
+    :param mappings: the mappings of the job's processes, by pid.
     """
     links: dict[str, str] = {}
     code = set()
@@ -136,8 +136,10 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
 
 
 def is_old_copy(path: str) -> bool:
-    """Whether a restore has made this file. Anybody can give a folder the name, and may be able to rename
-    one of root's, but not within another of root's."""
+    """Return whether a restore created this file. Both the copies' folder and its parent must be private to
+    root: anybody can give a folder that name, and may be able to rename one of root's, but not inside another
+    of root's.
+    """
     with suppress(OSError):
         if match := OLD_COPY.fullmatch(path):
             with open_path(match["folder"]) as folder:
@@ -155,7 +157,7 @@ def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: b
 
 
 def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> Iterator[int]:
-    """O_PATH descriptors of what may be the file; each is valid until the next is asked for."""
+    """Yield O_PATH descriptors that may refer to the library. Each is valid until the next is requested."""
     for pid, vma in mappings:
         with suppress(OSError):  # the job runs again, and may have exited or unmapped it
             fd = os.open(f"{procfs.PROC}/{pid}/map_files/{vma.start:x}-{vma.end:x}", os.O_PATH | os.O_CLOEXEC)
@@ -169,7 +171,7 @@ def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool
 
 
 def _matches_record(record: FileRecord, file: Path) -> bool:
-    """Whether a file is what the job had at the stop."""
+    """Return whether a file is the one that the job had mapped at the snapshot."""
     now = file.stat()
     if not stat.S_ISREG(now.st_mode) or now.st_size != record.size:
         return False

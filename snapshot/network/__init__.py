@@ -1,4 +1,6 @@
-"""A tree's sockets: their peers, their new addresses, and the lock that keeps them quiet.
+"""A tree's network sockets: their peers, their new addresses, and the lock that drops their packets
+meanwhile.
 
-Talks to no other node.
+Start at `addresses.py` and `lock.py` for a restore, and at `routes.py` for a migration. `translation/` has
+the nftables rules and records behind both, and `nccl/` commands our libraries in the job's processes.
 """

@@ -1,4 +1,4 @@
-"""Rewriting a skeleton's addresses when the job is restored on different nodes.
+"""Rewrites a skeleton's addresses when the job is restored on different nodes.
 
 Addresses are in files.img alone, as words of network-order bytes read in host order: one for IPv4,
 four for IPv6 (images/sk-inet.proto, criu/sk-inet.c). The streams of TCP connections have none.
@@ -48,16 +48,14 @@ class AddressMap:
         return self._own.get(address, address)
 
     def target(self, address: Address, port: int) -> Address:
-        """The other end of a connection."""
+        """Map the remote address of a connection. Unmapped addresses stay the same."""
         if (inner := _mapped_ipv4(address)) is not None:
             return _as_mapped_ipv6(self.target(inner, port))
         found = self._endpoints.get((address, port))
         return found if found is not None else self._peers.get(address, address)
 
     def source_text(self, endpoint: str) -> str:
-        """A local endpoint ADDRESS:PORT as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes
-        it.
-        """
+        """Map a local endpoint that is written as ADDRESS:PORT, the form of a tree's metadata."""
         host, _, port = endpoint.rpartition(":")
         try:
             return f"{self.source(ipaddress.ip_address(host))}:{port}"
@@ -65,7 +63,7 @@ class AddressMap:
             return endpoint
 
     def target_text(self, endpoint: str) -> str:
-        """The other end of a connection, in the same form."""
+        """Map a remote endpoint that is written as ADDRESS:PORT."""
         host, _, port = endpoint.rpartition(":")
         try:
             return f"{self.target(ipaddress.ip_address(host), int(port))}:{port}"
@@ -84,12 +82,14 @@ def _parsed(table: Mapping[str, str]) -> dict[Address, Address]:
 
 
 def _mapped_ipv4(address: Address) -> IPv4Address | None:
-    """The IPv4 address inside an IPv6 one (::ffff:10.0.0.1), as a dual-stack socket has it."""
+    """Return the IPv4 address inside an IPv4-mapped IPv6 address (::ffff:10.0.0.1), or None."""
     return address.ipv4_mapped if isinstance(address, IPv6Address) else None
 
 
 def unmapped(address: Address) -> Address:
-    """What is on the wire: a dual-stack socket may hold an IPv4 address inside an IPv6 one."""
+    """Return an address as it appears in packets: a dual-stack socket may hold an IPv4 address inside an IPv6
+    one.
+    """
     return _mapped_ipv4(address) or address
 
 

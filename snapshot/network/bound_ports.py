@@ -1,4 +1,4 @@
-"""Ports that a job has bound: whether they are free on this machine, and who has them."""
+"""Checks whether the ports that a job had bound are free on this machine, and finds who has them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _FINISHED = (tcp_diag.TcpState.FIN_WAIT2, tcp_diag.TcpState.TIME_WAIT)
 
 
 def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Obstacles to binding a job's TCP and UDP sockets in our network namespace.
+    """Yield a refusal for each TCP or UDP socket of the job that can't be bound in our network namespace.
 
     :param sockets: as :func:`cw_snapshot.snapshot.metadata.describe.sockets` recorded them at the take.
     """
@@ -49,20 +49,23 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
 
 def free_port(address: str, port: int) -> None:
     """Destroy finished connections if they alone keep a TCP port from being bound. Those of a server without
-    SO_REUSEADDR do for a minute."""
+    SO_REUSEADDR block its port for a minute.
+    """
     if _try_bind("tcp", address, port) == errno.EADDRINUSE:
         tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port))
 
 
 def _only_lingering(port: int) -> list[tcp_diag.TcpSocket]:
-    """The sockets on a TCP port, if all are closed, have delivered everything, and can be destroyed."""
+    """Return the sockets on a TCP port if all are closed, have delivered everything, and can be destroyed;
+    else none.
+    """
     found = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
     finished = all(one.state in _FINISHED and not one.inode for one in found)
     return found if finished and tcp_diag.can_destroy_time_wait() else []
 
 
 def _try_bind(kind: str, address: str, port: int) -> int:
-    """The errno of binding, or 0."""
+    """Try to bind an address and port, and return the errno, or 0."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
@@ -80,6 +83,6 @@ def _try_bind(kind: str, address: str, port: int) -> int:
 
 
 def _holder(kind: str, port: int) -> str:
-    """Who has a port, as far as can be seen."""
+    """Describe the process that has a port, as far as we can see it."""
     wanted = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
     return holders.describe_first(holders.find(wanted.__contains__))

@@ -1,4 +1,5 @@
-"""Keeping restored connections silent until their other ends exist.
+"""Drops the packets of restored connections until their other ends exist, with an nftables table (the network
+lock).
 
 criu writes a job's unsent data to the new socket outside of repair mode (soccr/soccr.c,
 libsoccr_restore_queue): it is sent at once. If the other end does not exist yet, its kernel answers with a
@@ -6,8 +7,8 @@ reset, and the restore fails or the connection is lost. criu locks connections w
 restores. So we install the same lock before criu rebuilds a socket, and remove it when all ends exist. TCP
 retransmits what was dropped meanwhile.
 
-The table has the name that criu's own would have: guards and `doctor` know it. A move's table has
-another name, because it must stay until the verdict is known, whoever dies.
+The table has the name that criu's own would have: guards and `doctor` know it. A migration's table has
+another name, because it must stay until the migration is committed or aborted, whoever dies.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ _TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
 """include/net/tcp_states.h."""
 CRIU_MARK = 0xC114
-"""Packets that criu makes itself, when it rebuilds a connection that was half closed (soccr/soccr.h)."""
+"""The mark of packets that criu sends itself, when it rebuilds a connection that was half closed
+(soccr/soccr.h).
+"""
 _NAME_LENGTH = 21
 """criu truncates the table's name to 31 characters, including "inet CRIU-" (criu/netfilter.c)."""
 
@@ -56,7 +59,7 @@ class Connection:
 
 
 def connections(folder: Path) -> Iterator[Connection]:
-    """The TCP connections of a skeleton."""
+    """Yield the TCP connections in criu's images in `folder`."""
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if not entry.HasField("isk") or entry.isk.proto != _TCP or entry.isk.state in (_CLOSE, _LISTEN):
             continue
@@ -67,12 +70,14 @@ def connections(folder: Path) -> Iterator[Connection]:
 
 
 def table_name(run_id: str) -> str:
-    """The name that criu derives from the run that made the dump."""
+    """Return the name of the nftables table that criu derives from the id of the run that made the dump."""
     return f"CRIU-{run_id[:_NAME_LENGTH]}"
 
 
 def rules(name: str, locked: Iterable[Connection]) -> str:
-    """The nft commands that recreate the table; pure. With nothing to lock they delete it."""
+    """Return the nft commands that recreate the table with these connections locked. With none, they delete
+    it.
+    """
     lines = [f"add table inet {name}", f"delete table inet {name}"]
     found = sorted(set(locked), key=str)
     if not found:
@@ -107,7 +112,7 @@ def lock(folder: Path, table: str = "") -> None:
     """Lock a skeleton's connections in our network namespace, and clear any orphaned socket or tracked
     redirection between the same endpoints.
 
-    :param table: in a move, as for :func:`lock_for_migration`.
+    :param table: in a migration, the table for :func:`lock_for_migration`.
     :raises NetworkLockFailedError: they are not locked.
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
@@ -131,8 +136,10 @@ def lock(folder: Path, table: str = "") -> None:
 
 
 def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
-    """Destroy closed sockets that still have the ends of these locked connections: those of a killed job, or
-    of one that went on after its take or has been on this node before. If one stays, criu reports it."""
+    """Destroy closed sockets that still have the endpoints of these locked connections. They are left by a
+    killed job, or by one that kept running after its take or was on this node before. If one stays, criu
+    reports it.
+    """
     tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
 
 
@@ -146,26 +153,31 @@ def unlock(folder: Path) -> None:
 
 
 def preload() -> None:
-    """Load what :func:`lock_for_migration` and :func:`release` need. Call it before the pause."""
+    """Load what :func:`lock_for_migration` and :func:`release` need, so that the pause does not
+    wait for it.
+    """
     nft.load_library()
 
 
 def migration_table(name: str) -> str:
-    """The name of the table that silences one tree in a move; `name` is unique on the node."""
+    """Return the name of the table that locks one tree's sockets in a migration; `name` is unique on the
+    node.
+    """
     return operation_table("move", name)
 
 
 def operation_table(kind: str, name: str) -> str:
-    """The name of an operation's table; `name` is unique on the node."""
+    """Return the name of the nftables table of a take or migration; `name` is unique on the node."""
     return f"cw-{kind}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
 
 def lock_for_migration(table: str, folder: Path) -> None:
-    """Silence a skeleton's connections, listeners and UDP sockets until :func:`release`. Idempotent.
+    """Drop the packets of a skeleton's connections, listeners and UDP sockets until :func:`release`.
+    Idempotent.
 
-    Tracked redirections stay, because a source needs them if the move is aborted.
+    Tracked redirections stay, because a source needs them if the migration is aborted.
 
-    :param folder: its images, before or after :func:`real_addresses.on_the_wire`.
+    :param folder: criu's images, before or after :func:`real_addresses.rewrite_to_real`.
     :raises NetworkLockFailedError: nothing changed.
     """
     locked = list(connections(folder))
@@ -177,7 +189,9 @@ def lock_for_migration(table: str, folder: Path) -> None:
 
 
 def _open_ports(folder: Path) -> Iterator[str]:
-    """nft expressions for the packets that a stopped tree's kernel would accept from anybody."""
+    """Yield nft expressions for the packets that the kernel would accept from anybody on behalf of a stopped
+    tree.
+    """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         isk = entry.isk
         if not isk.src_port or (bound := from_words(isk.src_addr)) is None:
@@ -190,7 +204,7 @@ def _open_ports(folder: Path) -> Iterator[str]:
 
 
 def addressed_to(local: Address, *, v6only: bool = False) -> str:
-    """The nft expression for packets that reach a socket which is bound to this address."""
+    """Return the nft expression for packets that reach a socket which is bound to this address."""
     if not local.is_unspecified:
         return f"{'ip' if local.version == 4 else 'ip6'} daddr {local}"
     return f"meta nfproto ipv{local.version}" if local.version == 4 or v6only else ""
@@ -205,8 +219,8 @@ def release(table: str) -> None:
 
 
 def close_silently(table: str, pids: Iterable[int]) -> None:
-    """End the connections of a held tree that is about to be killed, or was, so that they leave no orphan
-    or TIME_WAIT socket to speak after :func:`release`. Idempotent.
+    """Close the connections of a locked tree that is about to be killed, or was, so that no orphan or
+    TIME_WAIT socket sends packets after :func:`release`. Idempotent.
 
     :param pids: its processes; those that have exited are skipped.
     :raises NetworkLockFailedError: some may remain.
@@ -218,7 +232,10 @@ def close_silently(table: str, pids: Iterable[int]) -> None:
 
 
 def apply(commands: str) -> None:
-    """:raises NetworkLockFailedError: nothing changed."""
+    """Run nft commands as one transaction.
+
+    :raises NetworkLockFailedError: nothing changed.
+    """
     try:
         nft.apply(commands)
     except nft.NftError as error:

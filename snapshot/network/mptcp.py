@@ -1,5 +1,6 @@
-"""Multipath TCP sockets that criu can't take as TCP. criu_cow_c/dump_fixes/mptcp.h says which ones it can,
-and why."""
+"""Preflight check for Multipath TCP sockets that criu can't dump as plain TCP. criu_cow_c/mptcp.h says which
+ones it can, and why.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,9 @@ _TCP_CLOSE = 7
 
 
 def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Iterator[Finding]:
-    """Refusals about the sockets of one process; those that it closes meanwhile are left out."""
+    """Yield a refusal for each Multipath TCP socket of a process that can't be dumped, unless it is closed
+    meanwhile.
+    """
     for descriptor in descriptors:
         if descriptor.target.startswith("socket:[") and (why := _obstacle(pid, descriptor.fd)):
             yield Finding(

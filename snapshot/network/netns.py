@@ -1,4 +1,4 @@
-"""Network namespaces: working in that of another process, and the addresses of ours."""
+"""Enters the network namespace of another process, and lists the addresses of the current one."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def network_at(path: Path) -> AbstractContextManager[None]:
 
 
 def addresses() -> dict[str, list[str]]:
-    """Global addresses in text form, by interface; loopback and link-local ones are left out."""
+    """Return this network namespace's global addresses as text, by interface. Loopback and link-local ones
+    are left out.
+    """
     done = subprocess.run(
         [tool("ip"), "-json", "address", "show", "scope", "global"],
         capture_output=True,
@@ -50,7 +52,10 @@ def addresses() -> dict[str, list[str]]:
 
 
 def matches_ifname(choice: str, name: str) -> bool:
-    """:param choice: in the syntax of NCCL_SOCKET_IFNAME: `eth,ib`, `^docker`, `=eth0,eth1`."""
+    """Return whether `choice` selects the interface `name`.
+
+    :param choice: in the syntax of NCCL_SOCKET_IFNAME: `eth,ib`, `^docker`, `=eth0,eth1`.
+    """
     rest = choice.removeprefix("^")
     words = tuple(filter(None, rest.removeprefix("=").split(",")))
     return (name in words if rest.startswith("=") else name.startswith(words)) != choice.startswith("^")

@@ -1,4 +1,4 @@
-"""Keeping a tree's connections when their other ends move (docs/internals/routes.md)."""
+"""Keeps a tree's connections working when their other ends migrate (docs/internals/routes.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class RoutesFailedError(CwError):
-    """The table that leads connections to moved ranks could not be changed: {why}
+    """The nftables table that redirects connections to migrated ranks could not be changed: {why}
 
     Fix: nftables with nat is needed (kernel modules nft_nat, nft_ct and nf_conntrack), and a writable /run.
     """
@@ -34,9 +34,10 @@ class RoutesFailedError(CwError):
 
 
 class TreeRoutes:
-    """One tree's part in a move. Any process in its network namespace may call any method, repeatedly.
+    """Updates one tree's address translation during a migration. Any process in its network namespace may
+    call any method, repeatedly.
 
-    `routes` comes from the coordinator's `Rerouting.routes`. Every method may raise
+    The argument `routes` is what the coordinator has computed for this tree. Every method may raise
     :class:`RoutesFailedError`, and does nothing once the tree has ended.
 
     :param init: pid of the tree's cw-init.
@@ -48,7 +49,9 @@ class TreeRoutes:
         """The TCP ports that were redirected until :meth:`switch`."""
 
     def prepare(self) -> None:
-        """Do what is slow, and find out whether this kernel can translate, before the pause."""
+        """Start cw-routes and test that this kernel can translate addresses. Both are slow, so call it before
+        the pause.
+        """
         nft.load_library()
         remove_ended()
         if folder := route_records.folder_of(self._init):
@@ -57,7 +60,7 @@ class TreeRoutes:
                 nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
 
     def fence(self, routes: Mapping[str, Any]) -> None:
-        """Drop what arrives on connections to moving trees. A destination may speak before this node has
+        """Drop incoming packets on connections to migrating trees. A target may send before this node has
         switched, and a source may be gone by then; either would end in a reset.
 
         :raises UntraceableConnectionError: a connection can't be kept.
@@ -74,7 +77,7 @@ class TreeRoutes:
             _store(folder, replace(record, fenced=tuple(fenced)))
 
     def switch(self, routes: Mapping[str, Any]) -> None:
-        """Lead the fenced connections, and new ones, to the destinations."""
+        """Redirect the fenced connections, and new ones, to the migration's targets."""
         if not (folder := route_records.folder_of(self._init)):
             return
         with _locked(folder):
@@ -87,7 +90,7 @@ class TreeRoutes:
             if routes["former"] is not None:
                 old_addresses.install(old_addresses.table_name(self.job), routes["former"])
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
-            # repeated just now leads to the destination already, and must stay tracked.
+            # repeated just now leads to the target already, and must stay tracked.
             if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
                 dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
                 conntrack.forget_leading_to(
@@ -95,9 +98,10 @@ class TreeRoutes:
                 )
 
     def complete(self) -> None:
-        """After the pause, forget the connections of redirects that have ended. Without a table, tracking
-        may be off, so new connections with the same ports would not replace them. The next move turns it on
-        again, and NAT would resolve the clash by changing the port of a live connection."""
+        """After the pause, forget the connections of redirects that have ended. Without a table, tracking may
+        be off, so new connections with the same ports would not replace them. The next migration turns it on
+        again, and NAT would resolve the clash by changing the port of a live connection.
+        """
         with suppress(conntrack.ConntrackError):  # they expire within minutes
             conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
 
@@ -111,13 +115,13 @@ class TreeRoutes:
 
 
 def switched(record: RouteRecord, routes: Mapping[str, Any]) -> RouteRecord:
-    """A tree's record after a move; pure and idempotent."""
+    """Return a tree's record as it is after a migration. No I/O, and idempotent."""
     aliases = tuple(Redirect(*each) for each in routes["aliases"])
     flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
-    if routes["connections"]:  # otherwise any fence is an aborted move's
+    if routes["connections"]:  # otherwise any fence is an aborted migration's
         flows |= {flow: new for flow, _, new in record.fenced}
     flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
-    # A connected UDP socket that has moved sees the real address, and aliases must leave it alone.
+    # A connected UDP socket that has migrated sees the real address, and aliases must leave it alone.
     aliased = {(a.kind, address, a.port) for a in aliases for address in (a.address, a.to)}
     return RouteRecord(
         tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
@@ -167,7 +171,7 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
             finally:
                 os.close(fd)
     except (OSError, nft.NftError, conntrack.ConntrackError) as error:
-        # When a tree ends, its holder removes the folder under our hands.
+        # When a tree ends, its holder removes the folder while we use it.
         if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.tree_is_alive(
             folder
         ):
@@ -176,7 +180,9 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
 
 @contextmanager
 def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
-    """A holder cleans up without the lock. A table that we made just afterwards would stay for ever."""
+    """Remove the tree's tables after the block if the tree has ended meanwhile. cw-routes cleans up without
+    the lock, so a table that we made just afterwards would stay for ever.
+    """
     lived = route_records.tree_is_alive(folder)
     try:
         yield
@@ -186,7 +192,7 @@ def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
 
 
 def abandoned() -> list[Path]:
-    """The folders of trees that ended after their holder was killed."""
+    """Return the folders of trees that ended after their cw-routes was killed, so that nobody cleaned up."""
     return [
         f
         for f in route_records.folders()
@@ -232,7 +238,7 @@ def _maintain_one(folder: Path) -> None:
     closed = {flow for flow, _ in record.flows}
     for _ in range(3):  # a listing may skip a socket when others come and go
         closed = closed and closed - socket_peers.flows()
-    # A tree that runs has no move to wait for: its guard resumed it.
+    # A tree that runs has no migration to wait for: its guard resumed it.
     needed = replace(record, flows=tuple(each for each in record.flows if each[0] not in closed), fenced=())
     if needed != record:
         _store(folder, needed)

@@ -1,4 +1,4 @@
-"""The other ends of a tree's sockets: a snapshot holds one end only of a connection to outside.
+"""Lists sockets and their peers from /proc/net, to find the connections that leave a job.
 
 Source: Documentation/networking/proc_net_tcp.rst.
 """
@@ -35,7 +35,7 @@ class TcpConnection:
 
 
 def _address(text: str) -> tuple[str, int]:
-    """`0100007F:1F90`: 32-bit words in host byte order."""
+    """Parse an endpoint such as `0100007F:1F90`. The address consists of 32-bit words in host byte order."""
     digits, port = text.split(":")
     words = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
     address = ip_address(struct.pack(f"={len(words)}I", *words))
@@ -51,14 +51,14 @@ def _tcp_rows(pid: int) -> Iterator[list[str]]:
 
 
 def tcp_connections(pid: int) -> Iterator[TcpConnection]:
-    """The TCP connections of a process's network namespace."""
+    """Yield the live TCP connections of a process's network namespace."""
     for words in _tcp_rows(pid):
         if words[3] in _ESTABLISHED:
             yield TcpConnection(_address(words[1]), _address(words[2]), int(words[9]))
 
 
 def flows() -> set[Flow]:
-    """Every TCP and UDP socket of our network namespace, in any state."""
+    """Return every TCP and UDP socket of our network namespace, in any state."""
     found: set[Flow] = set()
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
@@ -68,7 +68,9 @@ def flows() -> set[Flow]:
 
 
 def bound_to(kind: str, port: int) -> Iterator[int]:
-    """Inodes of the `tcp` or `udp` sockets of this thread's network namespace that have a port."""
+    """Yield the inodes of the `tcp` or `udp` sockets in this thread's network namespace that are bound to
+    `port`.
+    """
     for name in (kind, f"{kind}6"):
         with suppress(FileNotFoundError):  # no IPv6
             rows = map(str.split, (PROC / "thread-self/net" / name).read_text().splitlines()[1:])
@@ -76,14 +78,15 @@ def bound_to(kind: str, port: int) -> Iterator[int]:
 
 
 def listening_addresses(pid: int) -> list[str]:
-    """One for each TCP listener that a process holds."""
+    """Return the local address of each TCP listener that a process holds."""
     held = {one.target for one in descriptors(pid)}
     return [_address(w[1])[0] for w in _tcp_rows(pid) if w[3] == _LISTEN and f"socket:[{w[9]}]" in held]
 
 
 def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
-    """Connections with one end among the sockets `ours` (inodes) and the other elsewhere. In a job that has
-    moved, they show where that end is now."""
+    """Return the connections with one end among the sockets `ours` (inodes) and the other elsewhere. If the
+    job has migrated, they show the real remote address.
+    """
     found = list(tcp_connections(pid))
     if (wire := AddressResolver(pid)).translates:
         found = [
@@ -95,11 +98,11 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
 
 
 _ACCEPTS = 0x10000
-"""__SO_ACCEPTCON (net/unix/af_unix.c, unix_seq_show)."""
+"""The flag of a listener in /proc/net/unix (__SO_ACCEPTCON; net/unix/af_unix.c, unix_seq_show)."""
 
 
 def unix_listeners(pid: int) -> set[str]:
-    """The names at which unix sockets of a process's network namespace listen."""
+    """Return the names at which unix sockets listen in a process's network namespace."""
     lines = os.fsdecode((PROC / str(pid) / "net" / "unix").read_bytes()).split("\n")[1:]
     rows = (line.split(maxsplit=7) for line in lines)
     return {words[7] for words in rows if len(words) == 8 and int(words[3], 16) & _ACCEPTS}

@@ -1,4 +1,6 @@
-"""Findings about a job, its snapshot or this machine.
+"""Checks of a job, its snapshot and this machine. Each result is a `Finding`; no check stops or changes a
+job.
 
-Read-only: never stops or changes a job.
+`start/` checks a job when it starts, `job/` and `gpu/` before a take, and `restorability.py` during it.
+`machine/` has the checks of `doctor`. Start at `job/job_checks.py`.
 """

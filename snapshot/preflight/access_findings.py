@@ -21,9 +21,11 @@ def findings(
     job: RootProcessInfo,
     places: Iterable[RequiredPath] = (),
 ) -> list[Finding]:
-    """What a restore would say here.
+    """Return a warning for each file that a restore on this node would refuse because the owner may not open
+    it.
 
-    :param others: as :func:`.wanted.of_others`.
+    :param others: the access needed to folders, FIFOs and devices, as from
+        `access_modes.of_non_regular_files`.
     """
     try:
         access = OwnerAccess(root, job.uid, job.given)
@@ -35,5 +37,5 @@ def findings(
     code = NOT_RESTORABLE if access.sandbox else "needs-trust"
     what = "the job holds a file that its owner could not open now, so a restore would be refused"
     refused = [*access.refusals(opens), *recreated_files.refusals(places, access)]
-    told = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
-    return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in told]
+    parts = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
+    return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in parts]

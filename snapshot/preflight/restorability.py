@@ -1,6 +1,6 @@
-"""Finding, during the take, what would prevent the snapshot's restore.
+"""Finds, during a take, what would prevent the snapshot's restore.
 
-The restore's rules are applied to the records of the stop twice: on this machine as it is, and as if
+The restore's rules are applied to the snapshot's file records twice: on this machine as it is, and as if
 /tmp, /run and /dev/shm were empty. What the job has written since does not count, nor do its own ports and
 sockets.
 """
@@ -45,7 +45,7 @@ from cw_snapshot.snapshot.preflight import access_findings
 from cw_snapshot.snapshot.runtimes import lookup
 
 _IDLE_SQLITE = "database:idle"
-"""Its code is `database` too."""
+"""The key of the warning about an idle SQLite database. It is reported with the code `database`."""
 
 _WARNINGS = {
     NOT_RESTORABLE: (
@@ -65,16 +65,16 @@ _WARNINGS = {
         "if the job must not repeat transactions, take it with --stop",
     ),
     "written-in-place": (
-        "the job can overwrite a file that is too large to carry: the snapshot may be good only until that "
+        "the job can overwrite a file that is too large to copy: the snapshot may be good only until that "
         "file changes",
         "raise `take --carry-size` (setting `carry_size`) above the size of such files, or take with --stop",
     ),
     "large-output": (
-        "the job is writing a file that is too large to carry: a restore needs it at this path",
+        "the job is writing a file that is too large to copy: a restore needs it at this path",
         "if the job will move or replace it, raise `take --carry-size` (setting `carry_size`)",
     ),
     "half-written": (
-        "the job is in the middle of a save that the snapshot can't carry: a restore may be refused once the "
+        "the job is in the middle of a save that the snapshot can't copy: a restore may be refused once the "
         "job has finished it",
         "keep an older snapshot too; for a single file, raise `take --carry-size` (setting `carry_size`)",
     ),
@@ -90,7 +90,7 @@ def findings(
     *,
     goes_on: bool,
 ) -> list[Finding]:
-    """Warnings about a snapshot's files and folders.
+    """Return warnings about the files and folders that may keep a snapshot from being restored.
 
     :param root: our path to the job's file system root.
     :param locked: the files that the job has locked.
@@ -132,7 +132,7 @@ def findings(
 def _check_file(
     record: FileRecord, now: CurrentFile, kind: FileKind, root: Root, *, goes_on: bool, only_read: bool
 ) -> Iterator[tuple[str, str]]:
-    """Codes and evidence."""
+    """Yield the code and evidence of each warning about one file."""
     if not (record.writable and now.exists and (goes_on or record.carried)):
         if now.mtime_ns != record.mtime_ns:
             now = inspect_file(record, root)
@@ -149,7 +149,7 @@ def _check_file(
         return
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
-    elif kind is FileKind.IN_DRAFT_FOLDER or (kind is FileKind.DRAFT and not record.carried):
+    elif kind is FileKind.IN_TEMPORARY_FOLDER or (kind is FileKind.TEMPORARY and not record.carried):
         yield "half-written", f"{record.path}, {record.size} bytes"
     elif kind is not FileKind.PLAIN or record.carried or record.append:
         return
@@ -160,7 +160,9 @@ def _check_file(
 
 
 def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
-    """What a restore can still do with a file that is written in place and not carried."""
+    """Describe what a restore can still do with a file that is written in place and not stored in the
+    snapshot.
+    """
     if record.digest and not record.sampled:
         return "; appending to it does no harm"
     if not record.mtime_is_reliable or now.mtime_ns != record.mtime_ns:
@@ -169,7 +171,9 @@ def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
 
 
 def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
-    """Warnings about open files that come with a container's changes. criu insists on their modes."""
+    """Warn about open files among a container's changes that would lose their setuid or setgid bit. criu
+    insists on their modes.
+    """
     what, fix = (
         _WARNINGS[NOT_RESTORABLE][0],
         "put the file into the image, or clear the bit with `chmod ug-s`",
@@ -181,8 +185,9 @@ def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
 
 
 def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
-    """Warnings about files that the node has deleted or replaced in a container's read-only volume. criu
-    would have to recreate them there."""
+    """Warn about files that the node has deleted or replaced in a container's read-only volume. criu would
+    have to recreate them there.
+    """
     what, fix = _WARNINGS[NOT_RESTORABLE][0], "start the job again, and don't replace files that it has open"
     found = []
     for ghost in ghosts.temporary_names(images, root):
@@ -194,13 +199,15 @@ def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
 
 
 def check_machine(criu: Criu) -> list[Finding]:
-    """Why this command could not restore its own snapshot. Warnings: another node may be able to."""
+    """Return why this machine could not restore its own snapshot. These are only warnings, since another node
+    may be able to.
+    """
     found = platform_info.check_compatibility(platform_info.describe_machine(criu), criu)
     return [replace(one, severity=Severity.WARNING) for one in found]
 
 
 def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
-    """The :func:`findings` that a take would have, as far as /proc shows them. Nothing is stopped."""
+    """Predict the :func:`findings` of a take, as far as /proc shows them. Nothing is stopped."""
     files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
     container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
@@ -238,7 +245,10 @@ def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> l
 
 
 def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
-    """:param locked: receives the paths of those that the process has locked."""
+    """Yield a record for each regular file that a running process has open or mapped.
+
+    :param locked: receives the paths of those that the process has locked.
+    """
     base = procfs.PROC / str(pid)
 
     def record(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:

@@ -1,4 +1,4 @@
-"""The running containers of root's runtimes, found through their monitors.
+"""Finds the running containers of the runtimes that root runs, through their monitor processes.
 
 A monitor (conmon, containerd's shim) is the parent of a container's first process, and knows its OCI bundle.
 So we need no default path or socket, and from a pod with `hostPID` we read the host's files through the
@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
 
 UNREADABLE = (OSError, ValueError, KeyError, ProcessGoneError)
-"""What reading about a container raises while it starts or ends."""
+"""The exceptions that reading a container's files and processes can raise while it starts or ends."""
 _CAP_SYS_ADMIN = 21
 _SHIM = "containerd-shim"
 _RUNC_STATE = Path("/run/runc")
@@ -35,7 +35,7 @@ _CRIO_NAME = re.compile(r"k8s_([^_]+)_([^_]+)_([^_]+)_[^_]+_\d+")
 
 @dataclass(frozen=True, slots=True)
 class RuntimeMonitor:
-    """A process of the runtime, outside the container."""
+    """The runtime's process that supervises a container from outside: conmon, or containerd's shim."""
 
     pid: int
     options: dict[str, str]
@@ -43,17 +43,19 @@ class RuntimeMonitor:
 
     @property
     def root(self) -> Path:
-        """Our path to its root folder."""
+        """The path through which we reach the monitor's root folder."""
         ours = procfs.namespace(self.pid, "mnt") == procfs.namespace(os.getpid(), "mnt")
         return Path("/") if ours else PROC / str(self.pid) / "root"
 
     def resolve(self, path: str | Path) -> str:
-        """One of its paths without symbolic links, which would lead out of :attr:`root`."""
+        """Resolve the symbolic links in a path as the monitor sees it. Unresolved, they could lead out of
+        :attr:`root`.
+        """
         with trusted_paths.open_path(path, self.root) as held:
             return os.readlink(f"/proc/self/fd/{held.fd}")
 
     def read(self, path: str | Path) -> Any:
-        """The content of one of its JSON files.
+        """Read and parse a JSON file at a path as the monitor sees it.
 
         :raises PermissionError: a user could have written it.
         """
@@ -66,7 +68,7 @@ class RuntimeMonitor:
 
 @dataclass(frozen=True, slots=True)
 class OciBundle:
-    """A running container, as far as is cheap to know. The fields are those of `Container`."""
+    """What is cheap to know about a running container. The fields mean the same as those of `Container`."""
 
     runtime: str
     id: str
@@ -74,7 +76,7 @@ class OciBundle:
     init: int
     monitor: RuntimeMonitor
     folder: Path
-    """As the monitor sees it."""
+    """The folder of the OCI bundle, as the monitor sees it."""
     config: dict[str, Any]
     """config.json (OCI runtime specification)."""
     image: str = ""
@@ -83,7 +85,9 @@ class OciBundle:
 
 
 def running() -> list[OciBundle]:
-    """All containers but the pods' pause containers. Reads one link for each process of the machine."""
+    """Return all running containers except pods' pause containers. It reads one link for each process of the
+    machine.
+    """
     found: list[OciBundle] = []
     for name in filter(str.isdigit, os.listdir(PROC)):
         with suppress(*UNREADABLE):
@@ -98,7 +102,9 @@ def running() -> list[OciBundle]:
 
 
 def program_of(pid: int) -> str:
-    """The name of a process's executable. Its own name is a user's choice, even with a setuid program."""
+    """Return the file name of a process's executable. Its `comm` can't be trusted: a user chooses that, even
+    for a setuid program.
+    """
     return os.readlink(f"/proc/{pid}/exe").removesuffix(" (deleted)").rpartition("/")[2]
 
 
@@ -122,7 +128,9 @@ def _of_conmon(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
 
 
 def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
-    """One shim serves a whole pod. It runs in its first container's bundle, and the others lie beside it."""
+    """Yield the containers of a containerd shim. One shim serves a whole pod: it runs in its first
+    container's bundle, and the other bundles lie beside that.
+    """
     bundles = (PROC / str(monitor.pid) / "cwd").readlink().parent
     children = procfs.children(monitor.pid)
     seen = monitor.root / bundles.relative_to("/")
@@ -138,7 +146,9 @@ def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
 
 
 def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
-    """runc alone leaves no monitor, so only its default state folder tells."""
+    """Yield the containers of plain runc. It leaves no monitor, so they are found only in its default state
+    folder.
+    """
     us = RuntimeMonitor(os.getpid(), {})
     for name in set(os.listdir(_RUNC_STATE)) - claimed:
         with suppress(*UNREADABLE):
@@ -150,8 +160,8 @@ def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
 
 
 def with_names(bundle: OciBundle) -> OciBundle:
-    """Tell apart the runtimes that share a monitor, and add the names that users know; a pause container
-    gets none.
+    """Identify the runtime among those that share a monitor, and add the names that users know. A pause
+    container gets no name.
 
     The monitor's command line decides whether this is a pod. Annotations can't: podman copies an image's, and
     CRI-O a pod's annotations and labels.
@@ -180,7 +190,7 @@ def with_names(bundle: OciBundle) -> OciBundle:
 
 
 def docker_record(bundle: OciBundle) -> dict[str, Any]:
-    """Docker's record of a container, which lies beside the files that it mounts into /etc."""
+    """Read Docker's config.v2.json for a container. It lies beside the files that Docker mounts into /etc."""
     for mount in bundle.config.get("mounts", ()):
         folder = Path(mount.get("source", "")).parent
         if folder.name == bundle.id:

@@ -1,4 +1,4 @@
-"""What we know about a running container. Only facts, no decisions."""
+"""The description of a running container and its volumes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 SANDBOX = "sandbox"
-"""The runtime of whatever has another root folder or user namespace, and that no runtime of root's claims:
-bubblewrap, enroot, Apptainer, rootless podman."""
+"""The `runtime` of processes that have another root folder or user namespace, but belong to no runtime of
+root's: bubblewrap, enroot, Apptainer, rootless podman.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,32 +18,32 @@ class Volume:
 
     destination: str
     source: str
-    """Its path on the host. In a sandbox: within its file system."""
+    """The path on the host; for a sandbox, the path within the mounted file system."""
     read_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A container or sandbox. What its runtime doesn't say is empty."""
+    """A running container or sandbox. Fields that its runtime does not provide are empty."""
 
     runtime: str
-    """podman, containerd, docker, cri-o, runc or sandbox."""
+    """The runtime's name: podman, containerd, docker, cri-o, runc or sandbox."""
     id: str
     name: str
-    """In a pod: its name in the pod's spec."""
+    """The container's name; in a pod, the one in the pod's spec."""
     init: int
-    """Our pid for its first process."""
+    """The pid of its first process, in our pid namespace."""
     image: str = ""
     image_digest: str = ""
     """The image's id; with containerd, the chain id of its layers. The same on every node."""
     pod: str = ""
     namespace: str = ""
-    """The pod's, in Kubernetes."""
+    """The Kubernetes namespace of its pod."""
     uid: int = 0
     """The host's uid that the runtime was told to use, or the user who made the sandbox."""
     volumes: tuple[Volume, ...] = ()
     limits: dict[str, float] = field(default_factory=dict, hash=False)
-    """Those it was started with, of `memory_bytes`, `cpus` and `pids`."""
+    """The limits that it was started with, among `memory_bytes`, `cpus` and `pids`."""
     upper: Path | None = None
     """Our path to the upper folder of its root's overlay, while it runs."""
     own_network: bool = False
@@ -50,11 +51,11 @@ class Container:
 
     @property
     def owner(self) -> str:
-        """Whose snapshots it may get."""
+        """The owner whose snapshots may be restored into it: a Kubernetes namespace or a uid."""
         return f"kubernetes:{self.namespace}" if self.namespace else f"uid:{self.uid}"
 
     def to_json(self) -> dict[str, Any]:
-        """What still means something when the container is gone."""
+        """Return the fields that still mean something when the container is gone."""
         lasting = {name: value for name, value in asdict(self).items() if name not in ("init", "upper")}
         return lasting | {"volumes": [asdict(volume) for volume in self.volumes], "owner": self.owner}
 

@@ -1,4 +1,4 @@
-"""From a container's bundle and its runtime's records to a :class:`Container`."""
+"""Builds a :class:`Container` from a container's OCI bundle and its runtime's records."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from cw_snapshot.snapshot.runtimes.container import Container, Volume
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 _CPU_PERIOD = 100_000
-"""Microseconds; the kernel's default."""
+"""The kernel's default period of a CPU quota, in microseconds."""
 
 
 def describe(bundle: OciBundle) -> Container:
-    """Raises one of `bundles.UNREADABLE` if the container has ended or its runtime doesn't answer."""
+    """Describe a running container. Raises one of `bundles.UNREADABLE` if it has ended or its runtime doesn't
+    answer.
+    """
     image, digest = _image(bundle)
     return Container(
         bundle.runtime,
@@ -39,7 +41,7 @@ def describe(bundle: OciBundle) -> Container:
 
 
 def host_uid(config: dict[str, Any]) -> int:
-    """The user that an OCI configuration starts its process as, as the host counts."""
+    """Return the uid on the host with which an OCI configuration starts its process."""
     uid = int(config["process"]["user"].get("uid", 0))
     for mapped in config["linux"].get("uidMappings", ()):
         if 0 <= uid - mapped["containerID"] < mapped["size"]:
@@ -48,7 +50,7 @@ def host_uid(config: dict[str, Any]) -> int:
 
 
 def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
-    """The bind mounts that the user asked for, by destination."""
+    """Return the bind mounts that the user asked for, sorted by destination."""
     found = {}
     for mount in config.get("mounts", ()):
         options = {mount.get("type"), *mount.get("options", ())}
@@ -59,7 +61,7 @@ def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
 
 
 def limits(config: dict[str, Any]) -> dict[str, float]:
-    """The limits that an OCI configuration sets."""
+    """Return the memory, CPU and pids limits that an OCI configuration sets."""
     memory, cpu, pids = (config["linux"].get("resources", {}).get(n, {}) for n in ("memory", "cpu", "pids"))
     found = {
         "memory_bytes": memory.get("limit", 0),
@@ -70,7 +72,9 @@ def limits(config: dict[str, Any]) -> dict[str, float]:
 
 
 def _upper(bundle: OciBundle) -> Path | None:
-    """From the monitor's mounts: a container can mount an overlay of its own, with any words for options."""
+    """Return our path to the upper folder of the container's root overlay, or None. It comes from the
+    monitor's mounts, because a container can mount an overlay of its own with forged options.
+    """
     monitor = bundle.monitor
     mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
     if mount is None or not mount.upper:

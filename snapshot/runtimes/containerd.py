@@ -15,12 +15,13 @@ from functools import lru_cache
 from pathlib import Path
 
 _PATIENCE = 60
-"""Seconds for each call."""
+"""The timeout of each call, in seconds."""
 
 
 @lru_cache(maxsize=256)
 def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
-    """The image's name and the chain id of its layers; the name may have moved on to another image.
+    """Return the name of a container's image and the chain id of its layers. The name may refer to another
+    image by now.
 
     :raises OSError: containerd doesn't answer, or doesn't know the container.
     """

@@ -1,9 +1,10 @@
-"""What a runtime, its hooks or a scheduler add to a container without being asked. Pure.
+"""Recognizes the mounts and files that a runtime, its hooks or a scheduler add to a container unasked. No
+I/O.
 
-It belongs to the node and the allocation, and the next container gets its own, often under another name. So
-it is no volume of the job's, and no snapshot carries it. Only names tell: an OCI bundle does not say who
-asked for a mount, nor an overlay who wrote a file. NVIDIA's are those of its container toolkit and device
-plugin; Slurm's are those of enroot's hooks.
+They belong to the node and the allocation, and the next container gets its own, often under other names. So
+they are not volumes of the job, and no snapshot stores them. Only their names identify them: an OCI bundle
+does not say who asked for a mount, nor an overlay who wrote a file. NVIDIA's are those of its container
+toolkit and device plugin; Slurm's are those of enroot's hooks.
 """
 
 from __future__ import annotations
@@ -50,22 +51,22 @@ _LINKER_INPUTS = _any_of(r"/etc/ld\.so\.conf(\.d/[^/]+)?|.*/lib[^/]+\.so[.\d]*")
 
 
 def is_runtime_mount(point: str) -> bool:
-    """Whether runtimes mount something there."""
+    """Return whether runtimes mount something at this path by themselves."""
     return bool(_MOUNTS.fullmatch(point))
 
 
 def is_hook_folder(path: str) -> bool:
-    """Whether it is, or lies in, the tmpfs that NVIDIA's hooks make under a random name."""
+    """Return whether a path is, or lies in, the tmpfs that NVIDIA's hooks create under a random name."""
     return bool(re.fullmatch(_HOOK_FOLDER, path))
 
 
 def is_driver_file(path: str) -> bool:
-    """Whether runtimes mount a file of the node's GPU driver there."""
+    """Return whether runtimes mount a file of the node's GPU driver at this path."""
     return bool(_DRIVER.fullmatch(path))
 
 
 def is_hook_file(path: str, link: str) -> bool:
-    """Whether hooks write this into a container's root folder.
+    """Return whether a runtime's hooks write this file into a container's root folder.
 
     :param link: its text, if it is a symbolic link. Those of hooks are relative.
     """
@@ -74,10 +75,10 @@ def is_hook_file(path: str, link: str) -> bool:
 
 
 def is_linker_cache(path: str) -> bool:
-    """Whether ldconfig writes it, which both hooks and jobs run."""
+    """Return whether ldconfig writes this file. Both hooks and jobs run ldconfig."""
     return bool(_LINKER_CACHES.fullmatch(path))
 
 
 def is_linker_input(path: str) -> bool:
-    """Whether a job that writes it has a reason to run ldconfig."""
+    """Return whether a job that writes this file has a reason to run ldconfig."""
     return bool(_LINKER_INPUTS.fullmatch(path))

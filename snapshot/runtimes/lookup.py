@@ -1,4 +1,4 @@
-"""Finds a container by a process, a name, a cgroup or a pod, and the job in it."""
+"""Looks up a container by a process, a name, a cgroup or a pod, and finds the job's root process in it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, OciBundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
 _SHORTEST_ID = 4
-"""Fewer characters would turn a mistyped name into somebody's id."""
+"""The shortest prefix of an id that is accepted. With fewer characters, a mistyped name could match
+somebody's id.
+"""
 _MAX_LISTED = 20
 
 
@@ -72,7 +74,8 @@ class ExecSessionsError(CwError):
 
 
 def of_pid(pid: int) -> Container | None:
-    """The container that a process is in; None if it lives where we do, or on the host.
+    """Return the container that a process is in; None if the process is in the same one as we are, or on the
+    host.
 
     :raises ProcessGoneError:
     :raises UnknownContainerError:
@@ -86,7 +89,7 @@ def of_pid(pid: int) -> Container | None:
 
 
 def by_name(text: str) -> Container:
-    """The container with this name, start of an id, or cgroup (its folder, or as in /proc/PID/cgroup).
+    """Find the container with this name, id prefix, or cgroup (its folder, or as in /proc/PID/cgroup).
 
     :raises NoSuchContainerError:
     :raises AmbiguousContainerError:
@@ -102,7 +105,8 @@ def by_name(text: str) -> Container:
 
 
 def by_pod(text: str) -> Container:
-    """The container NAMESPACE/POD[/CONTAINER]. Of a pod's several, the one that starts with cw-standby.
+    """Find the container NAMESPACE/POD[/CONTAINER]. If a pod has several, choose the one that starts with
+    cw-standby.
 
     Raises as :func:`by_name` does.
     """
@@ -116,7 +120,8 @@ def by_pod(text: str) -> Container:
 
 
 def job_root(container: Container) -> int:
-    """The job's first process: the container's, or the child of the inits in front of it.
+    """Return the pid of the job's root process: the container's first process, or its descendant if that is
+    an init.
 
     :raises NoJobInContainerError: an init has no child, or further ones that a take would lose.
     """
@@ -139,7 +144,8 @@ def job_root(container: Container) -> int:
 
 
 def refuse_exec_sessions(container: Container, root: int) -> None:
-    """The real job may be one of them, while the container's command, `root`, only waits.
+    """Refuse a container that processes have entered with `exec`. One of them may be the real job, while the
+    container's command, `root`, only waits.
 
     :raises ExecSessionsError: a process has entered the container from outside.
     """
@@ -167,7 +173,9 @@ def _translate_read_errors(pid: int) -> Iterator[None]:
 
 
 def _refuse_unclaimed_pod(found: Container) -> Container:
-    """A pod chooses its uid freely, so it must never pass for a container of that user."""
+    """Return the container, unless it is in a pod's cgroup without being recognized as a pod. A pod chooses
+    its uid freely, so it must never pass for a container of that user.
+    """
     with cgroups.node_cgroup_view():
         ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)
     if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
@@ -187,8 +195,9 @@ def _single_match(text: str, found: Sequence[OciBundle], running: Sequence[OciBu
 
 
 def _cgroups(pid: int) -> dict[str, PurePosixPath]:
-    """A process's cgroup in each hierarchy. Paths start at our cgroup namespace, so they may begin with `..`
-    (cgroup_namespaces(7))."""
+    """Return a process's cgroup in each hierarchy. Paths are relative to our cgroup namespace, so they may
+    begin with `..` (cgroup_namespaces(7)).
+    """
     lines = os.fsdecode((PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1]
     return {number: PurePosixPath(path) for number, _, path in (line.split(":", 2) for line in lines)}
 
@@ -201,7 +210,9 @@ def _is_below(pid: int, group: str) -> bool:
 
 
 def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
-    """The cgroups that the runtime made for it. Its first process may have moved further down."""
+    """Yield the cgroups that the runtime created for a container. Its first process may have moved further
+    down.
+    """
     asked = bundle.config["linux"].get("cgroupsPath") or bundle.id
     # systemd's form is SLICE:PREFIX:NAME.
     names = (asked.rpartition("/")[2], "-".join(asked.split(":")[1:]) + ".scope")
@@ -211,8 +222,11 @@ def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
 
 
 def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
-    """By cgroup, which a process can't leave: a restored job has other namespaces and parents than its
-    container. By descent where containers have no cgroup, or share one."""
+    """Find the container that a process is in, or None.
+
+    The cgroup decides, because a process can't leave it, while a restored job has other namespaces and
+    parents than its container. Where containers have no cgroup or share one, the process's ancestors decide.
+    """
     groups, found = _cgroups(pid), []
     for bundle in running:
         with suppress(*UNREADABLE):

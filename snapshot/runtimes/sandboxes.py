@@ -1,4 +1,6 @@
-"""Containers that no runtime of root's vouches for. Only the kernel's word counts here."""
+"""Describes sandboxes: containers that no runtime of root's manages. Only what the kernel says about them is
+trusted.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
 
 
 def identity(pid: int) -> tuple[int, int, int]:
-    """Identifies a process's user namespace and root folder."""
+    """Return a value that identifies a process's user namespace and root folder."""
     root = (PROC / str(pid) / "root").stat()
     return procfs.namespace(pid, "user"), root.st_dev, root.st_ino
 
@@ -32,8 +34,9 @@ def _has_identity(pid: int, wanted: tuple[int, int, int]) -> bool:
 
 
 def of_pid(pid: int) -> Container | None:
-    """The sandbox of a process whose :func:`identity` is not ours. None for a plain chroot, and for a process
-    of the host as seen from a pod."""
+    """Describe the sandbox of a process whose :func:`identity` differs from ours. Returns None for a plain
+    chroot, and for a process of the host as seen from a pod.
+    """
     pid = _placeholder_of(pid) or pid
     there, creator = identity(pid), creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
@@ -53,8 +56,10 @@ def of_pid(pid: int) -> Container | None:
 
 
 def _placeholder_of(pid: int) -> int | None:
-    """The process whose sandbox a job was restored into. The job is outside its user namespace, and has a
-    cw-init of root's for a parent, which holds a pidfd of it."""
+    """Return the pid of the placeholder process into whose sandbox a job was restored, or None. Such a job is
+    outside the sandbox's user namespace. Its parent is a cw-init of root's, which holds a pidfd of the
+    placeholder.
+    """
     for one in (pid, *procfs.ancestors(pid)):
         with suppress(PermissionError):
             if program_of(one) != "cw-init" or procfs.status(one)["Uid"].split()[0] != "0":
@@ -66,7 +71,9 @@ def _placeholder_of(pid: int) -> int | None:
 
 
 def _volumes(pid: int) -> tuple[Volume, ...]:
-    """Without the mounts within them, which come along and differ between nodes."""
+    """Return a sandbox's volumes. Mounts inside a volume are left out: they come with it, and differ between
+    nodes.
+    """
     found: list[Volume] = []
     for point, mount in sorted(mounts.visible_to(pid).items()):
         within = any(point.startswith(f"{volume.destination}/") for volume in found)
@@ -76,8 +83,9 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
 
 
 def creator_of(pid: int) -> int | None:
-    """Who made the outermost user namespace between us and a process; an inner one may be the work of a
-    subordinate uid. None if the process is in ours."""
+    """Return the uid that created the outermost user namespace between us and a process; None if the process
+    is in ours. An inner namespace may have been created by a subordinate uid.
+    """
     ours, uid = procfs.namespace(os.getpid(), "user"), None
     with ExitStack() as opened:
         fd = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY)
@@ -90,7 +98,9 @@ def creator_of(pid: int) -> int | None:
 
 
 def _starting_uid(first: procfs.ProcessStat) -> int:
-    """The user of a sandbox without a user namespace, which root or a setuid program made. If root is the
-    parent (slurmstepd), only the first process tells; to lie, that must have been the host's root."""
+    """Return the user of a sandbox without a user namespace, which root or a setuid program made. That is its
+    parent's user, or if that is root (slurmstepd), its first process's. Only the host's root could forge the
+    latter.
+    """
     uids = (int(procfs.status(pid)["Uid"].split()[0]) for pid in (first.ppid, first.pid) if pid)
     return next(filter(None, uids), 0)

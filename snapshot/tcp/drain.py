@@ -1,4 +1,4 @@
-"""Emptying a tree's accept queues before its pause, and proving after the dump that they were empty."""
+"""Empties a tree's TCP accept queues before its pause, and verifies after the dump that they were empty."""
 
 from __future__ import annotations
 
@@ -24,16 +24,20 @@ from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd, PortPair
 
 _POLL_INTERVAL = timedelta(milliseconds=5)
 _STALL_TIMEOUT = timedelta(milliseconds=1500)
-"""For a queue that does not get shorter. A handshake that met a full queue is repeated after one second."""
+"""How long we wait for a queue that does not get shorter. A handshake that met a full queue is repeated after
+one second.
+"""
 
 
 class AcceptQueueDrain:
-    """Holds back new connections to one tree's listeners: a table drops their SYN, which clients repeat.
+    """Holds back new connections to one tree's listeners, so that their queues run empty. An nftables table
+    drops the SYNs, which clients repeat.
 
-    :param kind: `take` or `move`. Empty for a dump that is never restored: then nothing is done.
-    :param name: the operation's, unique on the node.
-    :param limit: half of how long the table works. It expires, since we may be suspended before the guard has
-        a deadline.
+    :param kind: `take`, or `move` for a migration. Empty for a dump that is never restored: then nothing is
+        done.
+    :param name: the operation's name, unique on the node.
+    :param limit: half of the table's lifetime. It expires, since we may be suspended before the guard has a
+        deadline.
     :param alone: the tree is the whole job, so connections from other machines don't matter.
     """
 
@@ -42,14 +46,16 @@ class AcceptQueueDrain:
         self._space: BinaryIO | None = None
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
-        """The inodes of those that the table covers."""
+        """The inodes of the listeners that the table covers."""
         self._since = 0.0
         self._receivers: set[PortPair] = set()
         self.facts: dict[str, Any] = {}
-        """After :meth:`check`, as JSON: `unheld` ends, and the `addresses` of the tree's connections."""
+        """The result of :meth:`check`, as JSON: the connection ends in transit (`unheld`), and the
+        `addresses` of the tree's connections.
+        """
 
     def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
-        """While the job runs: make the table, and give the job time to accept what waits. Idempotent.
+        """Create the table, and give the running job time to accept the connections that wait. Idempotent.
 
         :param announce: gets the table's name before it exists.
         """
@@ -76,19 +82,20 @@ class AcceptQueueDrain:
         return ours
 
     def _wait(self, ports: set[int]) -> None:
-        fewest, patience, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
+        fewest, stalled_at, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
         while left := sum(
             one.local_port in ports and not one.empty and (one.within_node or not self._alone)
             for one in in_transit.find(self._listeners)
         ):
             if fewest is None or left < fewest:
-                fewest, patience = left, time.monotonic() + _STALL_TIMEOUT.total_seconds()
-            if time.monotonic() > min(patience, end):
+                fewest, stalled_at = left, time.monotonic() + _STALL_TIMEOUT.total_seconds()
+            if time.monotonic() > min(stalled_at, end):
                 return  # it matters only if the other end is the job's, which the dump will show
             time.sleep(_POLL_INTERVAL.total_seconds())
 
     def check(self, folder: Path, root_pid: int) -> None:
-        """After the dump, while criu locks the connections: find the ends that it has left out.
+        """Find the connection ends that criu has left out. Call it after the dump, while criu's network lock
+        is in place.
 
         :raises ConnectionInTransitError: the tree has the other end of one.
         """
@@ -114,14 +121,16 @@ class AcceptQueueDrain:
         self.facts = {"unheld": found, "addresses": [str(unmapped(a)) for a in map(from_words, words) if a]}
 
     def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
-        """After :meth:`check`.
+        """Abort if this tree expects data from one of these connection ends. Call it after :meth:`check`.
 
         :raises ConnectionInTransitError: the tree has the other end of one of these.
         """
         in_transit.refuse(in_transit.awaited(ends, self._receivers))
 
     def hand_over(self) -> None:
-        """The table has been replaced by another of that name, which is not ours to delete."""
+        """Forget the table, because another of the same name has replaced it, and that one is not ours to
+        delete.
+        """
         self._listeners = set()
 
     def end(self) -> None:
@@ -137,7 +146,7 @@ class AcceptQueueDrain:
 
 
 def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
-    """The nft commands that recreate the table; pure."""
+    """Return the nft commands that recreate the table, which drops SYNs to these listeners."""
     places = {(one.local, one.local_port) for one in listeners}
     ports = ", ".join(sorted({str(port) for _, port in places}))
     timeout = f"timeout {lifetime.total_seconds():.0f}s"
@@ -157,7 +166,8 @@ def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, al
 
 
 def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
-    """For a stopped tree in our network namespace that is not dumped.
+    """Abort if a tree that is stopped but not dumped expects data from one of these connection ends. The tree
+    must be in our network namespace.
 
     :raises ConnectionInTransitError: it has the other end of one of these.
     """

@@ -1,5 +1,6 @@
-"""Connection ends that no descriptor holds, so that criu does not see them: those that wait for `accept`,
-and closed ones that have not delivered everything. A skeleton that has the other end is incomplete."""
+"""Finds the TCP connection ends that no descriptor holds, so that criu does not see them: those that wait for
+`accept`, and closed ones that have not delivered everything. A skeleton that has the other end is incomplete.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +33,16 @@ class ConnectionInTransitError(CwError):
 
 
 class InTransitEnd(NamedTuple):
-    """Crosses the wire as a JSON list."""
+    """One end of a TCP connection that no descriptor holds. It is sent between nodes as a JSON list."""
 
     local: str
     local_port: int
     remote: str
     remote_port: int
     queued: bool
-    """It waits to be accepted; otherwise it is closed."""
+    """Whether it waits to be accepted; otherwise it is closed."""
     complete: bool
-    """It is queued with all that its client will send, which may be gone."""
+    """Whether it is queued and its client has closed, so that the client may have exited."""
     empty: bool
     """Nothing but a FIN is left to read or to deliver."""
 
@@ -61,8 +62,9 @@ class InTransitEnd(NamedTuple):
 
 
 def find(listeners: Collection[int]) -> list[InTransitEnd]:
-    """The queues of these listeners (inodes), and the closed sockets of our network namespace, whose former
-    owner the kernel does not tell."""
+    """Return the connections in the queues of these listeners (inodes), and all closed sockets of our network
+    namespace that still deliver data. The kernel does not say whose those were.
+    """
     # In this order no connection slips through: it goes from SYN_RECV to the queue.
     found = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
     ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in listeners]
@@ -90,27 +92,29 @@ def _from_socket(one: TcpSocket) -> InTransitEnd:
 
 
 def tcp_sockets_in_images(folder: Path) -> list[Any]:
-    """The TCP sockets of a skeleton (images/sk-inet.proto)."""
+    """Return the entries of the TCP sockets in criu's images in `folder` (images/sk-inet.proto)."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     return [entry.isk for entry in entries if entry.isk.proto == IPPROTO_TCP]
 
 
 def receiving(sockets: Iterable[Any]) -> set[PortPair]:
-    """Those of :func:`tcp_sockets_in_images` that expect more from their other end."""
+    """Return the ports of those sockets from :func:`tcp_sockets_in_images` that expect more from their other
+    end.
+    """
     return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
 
 
 def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> Iterator[InTransitEnd]:
-    """Those whose other end is among the receivers."""
+    """Yield the connection ends whose other end is among the `receivers`."""
     return (one for one in unheld if one.other_end in receivers)
 
 
 def refuse(unheld: Iterable[InTransitEnd]) -> None:
-    """:raises ConnectionInTransitError: there is any."""
+    """Raise :class:`ConnectionInTransitError` if there is any connection end in `unheld`."""
     if lines := evidence_lines(list(unheld)):
         raise ConnectionInTransitError(evidence=lines)
 
 
 def evidence_lines(unheld: Sequence[InTransitEnd], most: int = 5) -> list[str]:
-    """Lines of evidence."""
+    """Describe up to `most` connection ends, one a line, for an error's evidence."""
     return [*map(str, unheld[:most]), *([f"and {len(unheld) - most} more"] if unheld[most:] else [])]

@@ -1,7 +1,7 @@
-"""Resetting a rebuilt tree's connections to the outside.
+"""Resets a restored tree's TCP connections to processes outside the job.
 
-Their other end has moved on, or knows another address. It may never say so: a firewall drops what it can't
-place, and a job that only waits for an answer sends nothing.
+Their other end has moved on, or knows another address. It may never say so: a firewall drops packets of
+unknown connections, and a job that only waits for an answer sends nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _RST, _HOPS = 0x04, 64
 
 
 def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[PortPair]]:
-    """For each tree of a job, the connections whose other end is in none of them; pure.
+    """Return, for each tree of a job, the connections whose other end is in none of the trees. No I/O.
 
     :param trees: their sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
     """
@@ -35,8 +35,8 @@ def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[l
 
 
 def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
-    """Give these connections of a rebuilt skeleton a RST in the name of their other end. Unread data stays.
-    One that is still connecting is left to go on, and one that has received its FIN waits for nothing.
+    """Send each of these restored connections a RST that appears to come from its other end. Unread data
+    stays. Connections that are still connecting, or have received their FIN, are left alone.
 
     :returns: notes on those for which that failed.
     """
@@ -56,7 +56,9 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
 
 
 def _packet(source: Address, sport: int, target: Address, dport: int, sequence: int) -> bytes:
-    """RFC 9293. The kernel fills in the IPv4 header's checksum (raw(7))."""
+    """Build an IP packet with a TCP RST (RFC 9293). The kernel fills in the IPv4 header's checksum
+    (raw(7)).
+    """
     addresses, size, tcp = source.packed + target.packed, _TCP_HEADER.size, socket.IPPROTO_TCP
 
     def segment(checksum: int) -> bytes:

@@ -1,2 +1,6 @@
-"""What a job has tuned and criu drops: CPU affinity, NUMA policies, I/O priority, timer slack, coredump
-filter and some TCP options (docs/internals/tuning.md)."""
+"""Keeps the settings that criu drops: CPU affinity, NUMA policies, I/O priority, timer slack, the coredump
+filter and some TCP options (docs/internals/tuning.md).
+
+`capture.py` reads them in a take, `fitting.py` maps them to the new node, and `restore.py` applies them.
+Start at `records.py`.
+"""

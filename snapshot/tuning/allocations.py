@@ -1,4 +1,4 @@
-"""The CPUs and NUMA nodes that a tree has been given."""
+"""Reads which CPUs and NUMA nodes a tree has been given."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _SYSTEM = Path("/sys/devices/system")
 
 
 def parse_id_list(text: str) -> tuple[int, ...]:
-    """The numbers of a list like `0-3,8` (cpuset(7))."""
+    """Parse a list of CPUs or NUMA nodes such as `0-3,8` (cpuset(7))."""
     spans = re.findall(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", text)
     return tuple(sorted({n for first, last in spans for n in range(int(first), int(last or first) + 1)}))
 
@@ -28,12 +28,14 @@ def _read_id_list(path: Path) -> tuple[int, ...]:
 
 
 def nodes_of(pid: int) -> tuple[int, ...]:
-    """The NUMA nodes whose memory a process may use."""
+    """Return the NUMA nodes whose memory a process may use."""
     return parse_id_list(procfs.status(pid).get("Mems_allowed_list", "0"))
 
 
 def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> CpuAllocation:
-    """The allocation with these CPUs and NUMA nodes of this machine."""
+    """Describe these CPUs and NUMA nodes of this machine as an allocation, with the CPUs in topological
+    order.
+    """
     node_of = {
         cpu: node
         for node in _read_id_list(_SYSTEM / "node/online")
@@ -52,11 +54,11 @@ def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> CpuAllocation:
 
 
 class InheritanceSource:
-    """Where a tree's root has inherited its settings from."""
+    """Finds the process and cpuset from which a tree's root has inherited its settings."""
 
     def __init__(self, root: int) -> None:
         self.pid = root
-        """The process that shows them."""
+        """The process from which the inherited settings can be read."""
         self.nodes = nodes_of(root)
         with suppress(procfs.ProcessGoneError):
             parent = procfs.read_stat(procfs.read_stat(root).ppid)
@@ -66,7 +68,9 @@ class InheritanceSource:
         self._cpuset = own if own != _cpuset(self.pid) else None  # a container's monitor is outside of it
 
     def cpus(self) -> set[int]:
-        """As they are now: Kubernetes keeps changing those of pods that share CPUs."""
+        """Return the CPUs that the tree is given right now. Kubernetes keeps changing those of pods that
+        share CPUs.
+        """
         with suppress(OSError):
             return set(_read_id_list(self._cpuset)) if self._cpuset else os.sched_getaffinity(self.pid)
         return set()

@@ -1,4 +1,6 @@
-"""Reading a tree's tuning: what is slow while it runs, and the CPUs of its threads in the pause."""
+"""Reads a tree's tuning for a take: the slow parts while the job runs, and its threads' CPU affinity in the
+pause.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +31,18 @@ from cw_snapshot.snapshot.tuning.records import (
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, OSError)
 _SMALL = 64 << 20
-"""Bytes of a first mapping that we walk once for each thread."""
+"""The largest first mapping, in bytes, that we walk once for each thread to read its NUMA policy."""
 _READER_THREADS = 8
 IOPRIO_OF_THREAD = 1
-"""IOPRIO_WHO_PROCESS."""
+"""Makes ioprio_get(2) and ioprio_set(2) address one thread (IOPRIO_WHO_PROCESS)."""
 
 
 @dataclass(slots=True)
 class _ProcessSample:
-    """A process before the pause."""
+    """The settings of one process, as read before the pause."""
 
     threads: dict[int, ThreadTuning] = field(default_factory=dict)
-    """By our tid; each alone, and without its CPUs."""
+    """Each thread's settings except its CPUs, by its tid in our pid namespace."""
     ranges: list[PolicyRange] = field(default_factory=list)
     coredump_filter: int | None = None
     sockets: dict[TcpOptions, int] = field(default_factory=dict)
@@ -94,7 +96,7 @@ def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy 
 
 
 class TuningCapture:
-    """One tree. Call the methods in the order they are defined."""
+    """Reads one tree's tuning during a take. Call the methods in the order they are defined."""
 
     def __init__(self) -> None:
         self._origin: allocations.InheritanceSource | None = None
@@ -105,7 +107,9 @@ class TuningCapture:
         self._masks: dict[TreeProcess, dict[int, bytes]] = {}
 
     def read_before_pause(self, tree: Tree) -> None:
-        """While the job runs, for it walks all page tables. Only the first call counts."""
+        """Read everything except CPU affinity. This walks all page tables, so call it while the job runs.
+        Only the first call counts.
+        """
         if self._origin is not None:
             return
         self._origin = origin = allocations.InheritanceSource(tree.root.pid)
@@ -117,7 +121,9 @@ class TuningCapture:
             self._seen = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
 
     def read_cpus(self, tree: Tree) -> None:
-        """In the pause, because libraries pin a thread for a moment."""
+        """Read each thread's CPU affinity. Call it in the pause, because libraries pin a thread for a moment
+        while they run.
+        """
         assert self._origin is not None
         self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
         for member in tree.living:
@@ -130,7 +136,9 @@ class TuningCapture:
                         masks[tid] = mask.raw
 
     def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
-        """Most likely it has inherited from the main thread of its process, or of the parent."""
+        """Guess the settings of a thread that started after they were read. Most likely it has inherited
+        those of its process's main thread, or of the parent's.
+        """
         like = self._seen[member].threads.get(member.pid)
         if like is None:
             parent = procfs.read_stat(member.pid).ppid
@@ -140,7 +148,7 @@ class TuningCapture:
         return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
     def metadata(self, folder: Path | None = None) -> dict[str, Any]:
-        """Empty if the job has tuned nothing.
+        """Return the tuning as an addition to the tree's metadata; it is empty if the job has tuned nothing.
 
         :param folder: criu's images. Ranges and sockets that are not in them any more are left out.
         """
@@ -181,7 +189,7 @@ class TuningCapture:
 
 
 def tuning_of(tree: Tree) -> dict[str, Any]:
-    """:meth:`TuningCapture.metadata` of a tree that keeps running."""
+    """Read a tree's tuning without pausing it, and return it as :meth:`TuningCapture.metadata` does."""
     survey = TuningCapture()
     survey.read_before_pause(tree)
     survey.read_cpus(tree)

@@ -1,4 +1,4 @@
-"""Deciding what a tree's tuning means in another allocation."""
+"""Maps a tree's CPU affinity and NUMA policies onto another allocation of CPUs and NUMA nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ _WARNINGS = {
 
 
 def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int, int] | None:
-    """A different CPU of the new allocation for each of the `used` ones; None if it has too few."""
+    """Map each of the `used` CPUs to a different CPU of the new allocation. Returns None if that
+    has too few.
+    """
     if set(old.cpus) <= set(new.cpus):
         return {cpu: cpu for cpu in used}
     if len(old.cpus) <= len(new.cpus):
@@ -44,7 +46,7 @@ def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int,
 
 
 def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
-    """The counterparts of the NUMA nodes that have one. Memory follows the CPUs."""
+    """Map each old NUMA node that has a counterpart to its new one. Memory follows the CPUs."""
     before, now = (list(dict.fromkeys(one.cpu_nodes)) for one in (old, new))
     if set(old.cpus) <= set(new.cpus) and old.nodes == new.nodes:
         return {node: node for node in old.nodes}
@@ -57,16 +59,18 @@ def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
 def fit(
     tuning: Tuning, new: CpuAllocation, *, sve: bool = False
 ) -> tuple[tuple[ProcessTuning, ...], list[Finding]]:
-    """The processes as they are to be tuned here, and warnings about what is dropped.
+    """Return each process's tuning for the new allocation, and warnings about what had to be dropped.
 
-    :param sve: policies can't be set.
+    :param sve: the CPU has SVE, so NUMA policies can't be set.
     """
     fitting = _TuningFitter(tuning, new)
     processes = tuple(map(fitting.process, tuning.processes))
     if sve and (some := [p for p in processes if p.ranges or any(t.policy for t in p.threads)]):
         fitting.dropped["numa-policy-sve"] = f"pid {some[0].pid}"
-    told = fitting.dropped.items()
-    return processes, [Finding(c, Severity.WARNING, _WARNINGS[c][0], why, _WARNINGS[c][1]) for c, why in told]
+    dropped = fitting.dropped.items()
+    return processes, [
+        Finding(c, Severity.WARNING, _WARNINGS[c][0], why, _WARNINGS[c][1]) for c, why in dropped
+    ]
 
 
 class _TuningFitter:
@@ -110,12 +114,12 @@ class _TuningFitter:
 
 
 def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int, ...]:
-    """Empty unless each has a counterpart."""
+    """Map CPUs or NUMA nodes to their counterparts. The result is empty unless each has one."""
     return tuple(sorted(counterparts[one] for one in ids)) if counterparts.keys() >= set(ids) else ()
 
 
 def _format_id_list(ids: Iterable[int]) -> str:
-    """Like `0-3,8`."""
+    """Format CPUs or NUMA nodes as a list such as `0-3,8`."""
     known = set(ids)
     firsts, lasts = (sorted(one for one in known if one + step not in known) for step in (-1, 1))
     return ",".join(f"{a}-{b}" if a < b else str(a) for a, b in zip(firsts, lasts, strict=True))

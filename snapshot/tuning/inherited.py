@@ -1,4 +1,4 @@
-"""What a child inherits from a process, besides ids, environment and descriptors.
+"""Reads the settings that a child inherits from a process, besides ids, environment and descriptors.
 
 A job that an agent starts is the agent's descendant, but must get these from whoever asked for it. cw-init
 sets them (criu_cow_c/init/init_identity.c).
@@ -24,12 +24,16 @@ _WORD = 64
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
 _SIGNALS_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
-"""The caller is our own command, and what it does about these says nothing about its user's wishes."""
+"""The signals that our own command ignores or handles. That command is the caller, so their disposition says
+nothing about its user's wishes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class InheritedSettings:
-    """The defaults are those of a process that nobody has changed. None and () leave the starter's value."""
+    """The process settings that a job inherits from whoever asked for its start. The defaults are those of a
+    process that nobody has changed. None and () keep the value of the process that starts the job.
+    """
 
     oom_score_adj: int = 0
     coredump_filter: int = 0x33
@@ -38,22 +42,22 @@ class InheritedSettings:
     loginuid: int = _NO_LOGIN
     personality: int = 0
     ignored_signals: int = 0
-    """A mask, as SigIgn in /proc/PID/status."""
+    """The ignored signals as a mask, like SigIgn in /proc/PID/status."""
     limits: tuple[int, ...] = ()
-    """Soft and hard in turn, by resource number; -1 is unlimited."""
+    """The soft and hard value of each resource limit in turn, by resource number; -1 is unlimited."""
     scheduler: tuple[int, ...] = ()
-    """Policy and priority."""
+    """The scheduling policy and priority."""
     nice: int | None = None
     umask: int | None = None
     thp_disabled: int | None = None
     bounding_set: int | None = None
     cpus: tuple[int, ...] = ()
-    """A mask in words of 64 bits."""
+    """The CPU affinity, as a mask in words of 64 bits."""
     numa: tuple[int, ...] = ()
-    """A policy's mode, and then such a mask of its nodes."""
+    """The NUMA policy's mode, followed by the mask of its nodes in words of 64 bits."""
 
     def options(self) -> list[str]:
-        """For cw-init."""
+        """Return the options that make cw-init apply these settings."""
         return [
             f"--inherit={name}={value if isinstance(value, int) else ','.join(map(str, value))}"
             for name, value in asdict(self).items()
@@ -61,16 +65,21 @@ class InheritedSettings:
         ]
 
     def for_restore(self) -> InheritedSettings:
-        """Only what criu leaves to inheritance. It skips a score of 0 and an unset login uid
-        (criu/cr-restore.c, prepare_proc_misc), and may be unable to replace a login uid that is set. It
-        runs as root, so it does not get the caller's personality."""
+        """Return only the settings that a restored job inherits, because criu does not set them.
+
+        criu skips an OOM score of 0 and an unset login uid (criu/cr-restore.c, prepare_proc_misc), and may be
+        unable to replace a login uid that is set. It runs as root, so it does not get the caller's
+        personality.
+        """
         return InheritedSettings(
             self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
         )
 
     def with_network_limits(self) -> InheritedSettings:
-        """With at least our own limits on locked memory and open files. An agent's service sets these two for
-        its jobs: under a login shell's, RDMA fails and rank 0 runs out of sockets."""
+        """Return the settings with the limits on locked memory and open files raised to at least our own. An
+        agent's service sets these two for its jobs: under a login shell's limits, RDMA fails and rank 0 runs
+        out of sockets.
+        """
         limits = list(self.limits)
         for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():
             for at, ours in enumerate(resource.getrlimit(kind), 2 * kind):
@@ -78,14 +87,18 @@ class InheritedSettings:
         return replace(self, limits=tuple(limits))
 
     def to_wire(self) -> str:
-        """For another machine, which has other CPUs and NUMA nodes."""
+        """Encode the settings for another machine. CPUs and NUMA nodes are left out, since it has different
+        ones.
+        """
         return json.dumps(asdict(replace(self, cpus=(), numa=())))
 
     @classmethod
     def from_wire(cls, text: str) -> InheritedSettings:
-        """The defaults for an empty text. Names of later releases are left out."""
-        told, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
-        values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in told.items()}
+        """Decode the result of :meth:`to_wire`. An empty text gives the defaults, and fields of later
+        releases are ignored.
+        """
+        document, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
+        values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in document.items()}
         return cls(**{name: values[name] for name in known & values.keys()})
 
 
@@ -93,7 +106,10 @@ DEFAULT_SETTINGS = InheritedSettings()
 
 
 def of_process(pid: int) -> InheritedSettings:
-    """:raises ProcessGoneError, OSError: it has exited."""
+    """Read the settings that a child of this process would inherit.
+
+    :raises ProcessGoneError, OSError: it has exited.
+    """
     status, base = procfs.status(pid), procfs.PROC / str(pid)
 
     def number(name: str, radix: int, otherwise: int) -> int:

@@ -1,4 +1,4 @@
-"""NUMA policies as the kernel shows and takes them (set_mempolicy(2); mm/mempolicy.c, mpol_to_str)."""
+"""Reads and sets NUMA memory policies (set_mempolicy(2); mm/mempolicy.c, mpol_to_str)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from cw_snapshot.snapshot.tuning.records import MAX_NUMA_NODES, NumaPolicy
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
 PREFER, BIND, PREFER_MANY = 1, 2, 5
 _FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
-"""Without `relative`: the kernel shows the nodes that it has resulted in."""
+"""The flags of a policy by name. `relative` is left out: the kernel shows the nodes that it has
+resulted in.
+"""
 MODE_BITS = 0xFF
 _LINE = re.compile(
     rf"([0-9a-f]+) ({'|'.join(map(re.escape, reversed(_MODES)))})(?:=([a-z|]+))?(?::([0-9,-]+))?(?:\s|$)"
@@ -26,7 +28,7 @@ _Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 
 def parse(line: str) -> tuple[int, NumaPolicy] | None:
-    """The address and the policy of a line of numa_maps; None for a mode that we don't know."""
+    """Parse the address and policy from a line of numa_maps. Returns None for a mode that we don't know."""
     if not (found := _LINE.match(line)):
         return None
     address, mode, flags, nodes = found.groups("")
@@ -35,15 +37,17 @@ def parse(line: str) -> tuple[int, NumaPolicy] | None:
 
 
 def of_mappings(tid: int) -> dict[int, NumaPolicy]:
-    """By its start, the policy of each mapping, or the thread's where it has none. Slow: walks all page
-    tables."""
+    """Return the policy of each mapping by its start address; a mapping without one shows the thread's. This
+    is slow, because it walks all page tables.
+    """
     with open(f"/proc/{tid}/numa_maps", errors="replace", newline="\n") as lines:  # noqa: PTH123
         return dict(filter(None, map(parse, lines)))
 
 
 def of_first_mapping(tid: int) -> NumaPolicy | None:
-    """The first of :func:`of_mappings`. The kernel walks a mapping only when its line is needed
-    (fs/seq_file.c, seq_read_iter), so we read no more than the policy."""
+    """Return the policy of a thread's first mapping, quickly. The kernel walks a mapping only when its line
+    is needed (fs/seq_file.c, seq_read_iter), so we read no further than the policy.
+    """
     fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
     try:
         text = os.read(fd, len("00400000 bind:0"))
@@ -56,14 +60,14 @@ def of_first_mapping(tid: int) -> NumaPolicy | None:
 
 
 def mask(policy: NumaPolicy) -> list[int]:
-    """Its nodes as the kernel's words."""
+    """Return a policy's nodes as a mask in words of 64 bits, as the kernel takes it."""
     bits = sum(1 << node for node in set(policy.nodes))
     return [bits >> at & (1 << 64) - 1 for at in range(0, MAX_NUMA_NODES, 64)]
 
 
 @contextmanager
 def thread_policy(policy: NumaPolicy) -> Iterator[None]:
-    """Meanwhile the calling thread has this policy, if the kernel lets it."""
+    """Give the calling thread this NUMA policy until the block ends, if the kernel allows it."""
     mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MAX_NUMA_NODES + 1)
     get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
     known = not LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)

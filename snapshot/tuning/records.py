@@ -1,4 +1,4 @@
-"""A tree's tuning, as its metadata holds it. None always means "as inherited"."""
+"""The records of a tree's tuning, as stored in its metadata. None always means "as inherited"."""
 
 from __future__ import annotations
 
@@ -15,37 +15,39 @@ class NumaPolicy:
     """A NUMA memory policy."""
 
     mode: int = 0
-    """With its flags, as in set_mempolicy(2)."""
+    """The policy's mode with its flags, as in set_mempolicy(2)."""
     nodes: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class CpuAllocation:
-    """What a tree was given by whoever started it."""
+    """The CPUs and NUMA nodes that a tree was given by whoever started it."""
 
     cpus: tuple[int, ...]
-    """In the order of NUMA nodes and cores, so that neighbours here are neighbours in the machine."""
+    """The CPUs, sorted by NUMA node and core, so that neighbours in this list are neighbours in the
+    machine.
+    """
     cpu_nodes: tuple[int, ...]
-    """The NUMA node of each of them."""
+    """The NUMA node of each CPU in :attr:`cpus`."""
     nodes: tuple[int, ...]
     """The NUMA nodes whose memory it may use."""
 
 
 @dataclass(frozen=True, slots=True)
 class ThreadTuning:
-    """Threads of one process that are tuned alike."""
+    """The tuning that some threads of one process have in common."""
 
     tids: tuple[int, ...] = ()
     cpus: tuple[int, ...] | None = None
     policy: NumaPolicy | None = None
     io_priority: int | None = None
     timer_slack: int | None = None
-    """Nanoseconds."""
+    """The timer slack in nanoseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyRange:
-    """Memory with a policy of its own (mbind(2))."""
+    """An address range with a NUMA policy of its own (mbind(2))."""
 
     start: int
     end: int
@@ -54,7 +56,7 @@ class PolicyRange:
 
 @dataclass(frozen=True, slots=True)
 class TcpOptions:
-    """Of the socket at a descriptor."""
+    """The TCP options of the socket at descriptor `fd`."""
 
     fd: int
     user_timeout: int | None = None
@@ -64,7 +66,7 @@ class TcpOptions:
 
 @dataclass(frozen=True, slots=True)
 class ProcessTuning:
-    """Its ids are those of the job's pid namespace."""
+    """The tuning of one process. Its pid and thread ids are those of the job's pid namespace."""
 
     pid: int
     threads: tuple[ThreadTuning, ...] = ()
@@ -75,7 +77,7 @@ class ProcessTuning:
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """The processes of a tree that differ from what they inherited."""
+    """A tree's allocation, and those of its processes whose settings differ from what they inherited."""
 
     allocation: CpuAllocation
     processes: tuple[ProcessTuning, ...]
@@ -85,7 +87,7 @@ class Tuning:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Tuning:
-        """The document must have been validated."""
+        """Build the tuning from a tree's metadata, which must have been validated."""
         allocation = CpuAllocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
         return cls(allocation, tuple(map(_process, document["processes"])))
 
@@ -94,11 +96,11 @@ def _plain(value: object) -> object:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _policy(told: Mapping[str, Any]) -> NumaPolicy:
-    return NumaPolicy(told["mode"], tuple(told["nodes"]))
+def _policy(document: Mapping[str, Any]) -> NumaPolicy:
+    return NumaPolicy(document["mode"], tuple(document["nodes"]))
 
 
-def _process(told: Mapping[str, Any]) -> ProcessTuning:
+def _process(document: Mapping[str, Any]) -> ProcessTuning:
     threads = (
         ThreadTuning(
             tuple(one["tids"]),
@@ -107,8 +109,10 @@ def _process(told: Mapping[str, Any]) -> ProcessTuning:
             one.get("io_priority"),
             one.get("timer_slack"),
         )
-        for one in told["threads"]
+        for one in document["threads"]
     )
-    ranges = (PolicyRange(one["start"], one["end"], _policy(one["policy"])) for one in told["ranges"])
-    sockets = tuple(TcpOptions(**one) for one in told["sockets"])
-    return ProcessTuning(told["pid"], tuple(threads), tuple(ranges), told.get("coredump_filter"), sockets)
+    ranges = (PolicyRange(one["start"], one["end"], _policy(one["policy"])) for one in document["ranges"])
+    sockets = tuple(TcpOptions(**one) for one in document["sockets"])
+    return ProcessTuning(
+        document["pid"], tuple(threads), tuple(ranges), document.get("coredump_filter"), sockets
+    )

@@ -1,4 +1,4 @@
-"""Giving a restored tree its tuning, within the new allocation."""
+"""Applies a snapshot's tuning to the restored tree, within its new allocation of CPUs and NUMA nodes."""
 
 from __future__ import annotations
 
@@ -28,19 +28,22 @@ WritePieces = Callable[[int, Sequence[Piece]], None]
 
 
 class RestoredTuning:
-    """The tuning of one tree on this node.
+    """Restores one tree's CPU affinity, NUMA policies and other tuning on this node.
 
-    :param metadata: the tree's, or its outline.
-    :param giver: the process whose CPUs and NUMA nodes the tree gets, if not ours: a container's
+    :param metadata: the tree's metadata; only `tuning` is read.
+    :param source_pid: the process whose CPUs and NUMA nodes the tree gets, if not ours: a container's
         placeholder, or an ordinary user's command.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], giver: int = 0) -> None:
+    def __init__(self, metadata: Mapping[str, Any], source_pid: int = 0) -> None:
         try:
-            self._cpus, nodes = os.sched_getaffinity(giver), allocations.nodes_of(giver or os.getpid())
+            self._cpus, nodes = (
+                os.sched_getaffinity(source_pid),
+                allocations.nodes_of(source_pid or os.getpid()),
+            )
         except (ProcessLookupError, procfs.ProcessGoneError):  # a restore outlives its caller
             self._cpus, nodes = os.sched_getaffinity(0), allocations.nodes_of(os.getpid())
-        self._giver = giver
+        self._source_pid = source_pid
         self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
         self.findings: list[Finding] = []
@@ -70,7 +73,9 @@ class RestoredTuning:
                 write(pid, some)
 
     def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
-        """The main thread's policy, or else the node to which it is pinned."""
+        """Return the policy for a process's pages outside its ranges: its main thread's, or else a preference
+        for the node to which that thread is pinned.
+        """
         main = next((one for one in process.threads if process.pid in one.tids), ThreadTuning())
         if main.policy and main.policy.nodes:
             return main.policy
@@ -78,14 +83,15 @@ class RestoredTuning:
         return NumaPolicy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
-        """Tune a tree that criu has released, and that is still stopped. Returns notes for the user.
+        """Apply the tuning to a tree that is still stopped after criu has detached. Returns notes for the
+        user.
 
         :raises InjectedCallFailedError: a thread may have been left changed.
         """
         failed: dict[str, str] = {}
         calls: list[injected_calls.InjectedCall] = []
         with suppress(OSError, procfs.ProcessGoneError):
-            if self._giver and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
+            if self._source_pid and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
                 for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
                     os.sched_setaffinity(tid, self._cpus)
         for member in tree.living:
@@ -103,7 +109,9 @@ class RestoredTuning:
 
 
 class NumaPlacingSink:
-    """A process's sink, whose pages go where :meth:`RestoredTuning.write` puts them."""
+    """Wraps a process's page sink, so that its pages land on the NUMA nodes that :meth:`RestoredTuning.write`
+    chooses.
+    """
 
     def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
         self._write = partial(tuning.write, pid, lambda _, pieces: sink.write(pieces))
@@ -119,7 +127,9 @@ class NumaPlacingSink:
 def _split_by_range(
     process: ProcessTuning, pieces: Sequence[Piece]
 ) -> Iterator[tuple[NumaPolicy | None, Piece]]:
-    """The pieces, cut at the ends of the ranges, each with its range's policy."""
+    """Split pieces of memory at the boundaries of the process's policy ranges, and yield each with its
+    policy.
+    """
     ranges = process.ranges
     for start, data in pieces:
         at, end = start, start + len(data)
@@ -134,7 +144,9 @@ def _split_by_range(
 
 
 def _without_oom(policy: NumaPolicy) -> NumaPolicy:
-    """If a node is full, a page elsewhere is better than the OOM killer."""
+    """Turn a binding policy into a preference: if a node is full, a page elsewhere is better than the OOM
+    killer.
+    """
     if policy.mode & numa_policies.MODE_BITS != numa_policies.BIND:
         return policy
     return replace(policy, mode=numa_policies.PREFER if len(policy.nodes) == 1 else numa_policies.PREFER_MANY)
@@ -143,7 +155,7 @@ def _without_oom(policy: NumaPolicy) -> NumaPolicy:
 def _changes(
     process: ProcessTuning, pid: int, tids: Mapping[int, int]
 ) -> Iterator[tuple[str, Callable[[], object]]]:
-    """All that can be set from outside."""
+    """Yield the name and setter of each setting that can be changed from outside the process."""
     if process.coredump_filter is not None:
         yield "coredump filter", partial(_write_proc_file, pid, "coredump_filter", process.coredump_filter)
     for options in process.sockets:
@@ -169,7 +181,7 @@ def _set_io_priority(tid: int, priority: int) -> None:
 def _calls(
     process: ProcessTuning, pid: int, tids: Mapping[int, int]
 ) -> Iterator[injected_calls.InjectedCall]:
-    """Only a thread itself can set a policy."""
+    """Yield the system calls to inject for NUMA policies, which only a thread itself can set."""
 
     def arguments(policy: NumaPolicy) -> tuple[int, bytes, int]:
         words = numa_policies.mask(policy)

@@ -1,4 +1,4 @@
-"""Options of TCP sockets that criu drops (tcp(7)), read and set through copies of the job's descriptors."""
+"""Reads and sets the TCP options that criu drops (tcp(7)), through copies of the job's descriptors."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.tuning.records import TcpOptions
 
 _TCP_NOTSENT_LOWAT = 25
-"""linux/tcp.h. The bundle's Python lacks it."""
+"""The option's number (linux/tcp.h), which the `socket` module of the bundle's Python lacks."""
 
 _NAME_BYTES = 16
-"""TCP_CA_NAME_MAX."""
+"""The size of a congestion control algorithm's name (TCP_CA_NAME_MAX)."""
 
 
 @contextmanager
 def _borrowed(pid: int, fd: int) -> Iterator[int]:
-    """No socket object: making one can set O_NONBLOCK, which the job's descriptor shares."""
+    """Yield a copy of a process's descriptor. It is not wrapped in a socket object, because creating one can
+    set O_NONBLOCK, which the job's descriptor shares.
+    """
     copy = procfs.copy_descriptor(pid, fd)
     try:
         yield copy
@@ -34,7 +36,7 @@ def _borrowed(pid: int, fd: int) -> Iterator[int]:
 
 
 def _get(fd: int, name: int) -> bytes:
-    """Empty unless it is a TCP socket."""
+    """Read a TCP option. The result is empty if the descriptor is not a TCP socket."""
     value, size = ctypes.create_string_buffer(_NAME_BYTES), ctypes.c_uint(_NAME_BYTES)
     failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
     return b"" if failed else value.raw[: size.value]
@@ -45,7 +47,9 @@ def _congestion(fd: int) -> str:
 
 
 def read(pid: int) -> dict[TcpOptions, int]:
-    """The sockets of a process that have options, each with its inode. Call it while the job runs."""
+    """Return the options of each TCP socket of a process that has any set, with the socket's inode. Call it
+    while the job runs.
+    """
     fds = [d.fd for d in procfs.descriptors(pid) if d.target.startswith("socket:[")]
     if not fds:
         return {}
@@ -67,7 +71,7 @@ def read(pid: int) -> dict[TcpOptions, int]:
 
 
 def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
-    """Those whose descriptor is still the same socket in criu's images."""
+    """Return the options whose descriptor still refers to the same socket in criu's images."""
     if not seen:
         return ()
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -83,7 +87,10 @@ def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -
 
 
 def apply(pid: int, options: TcpOptions) -> None:
-    """:raises OSError: one can't be set."""
+    """Set TCP options on a socket of a process.
+
+    :raises OSError: an option can't be set.
+    """
     with _borrowed(pid, options.fd) as copy:
         numbers = {
             socket.TCP_USER_TIMEOUT: options.user_timeout,

@@ -1,4 +1,5 @@
-"""A tree's unix sockets: those that lead to the node's daemons, and connections that nobody has accepted yet.
+"""Handles a tree's unix sockets that lead to the node's daemons, or that nobody has accepted yet.
 
-docs/internals/daemons.md has the reasons.
+`findings.py` and `backlog.py` run before the dump, `peer_images.py` after it, and `datagram_peers.py` in a
+restore. docs/internals/daemons.md has the reasons.
 """

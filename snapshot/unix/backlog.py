@@ -1,4 +1,4 @@
-"""Stopping a tree at an instant when no data waits in a unix connection that it has not accepted.
+"""Stops a tree at an instant when no data waits in a unix connection that it has not accepted.
 
 Only accept(2) can reach that data, and nothing can put a connection back into a listener's queue. So the job
 has to accept it. Outside clients that are still connected don't matter: a restored job loses them anyway.
@@ -23,12 +23,12 @@ from cw_snapshot.snapshot.timing import TakeLimits
 from cw_snapshot.snapshot.unix import diag
 
 _ACCEPT_TIMEOUT = timedelta(seconds=2.5)
-"""For a take that has no limit on its pause."""
+"""How long the job may take to accept, in a take that has no limit on its pause."""
 _MULTI_TREE_ACCEPT_TIMEOUT = timedelta(seconds=1)
-"""The other trees are paused meanwhile."""
+"""The most time to accept in a job with several trees, since the other trees are paused meanwhile."""
 _WAITS = (call_number("wait4"), call_number("waitid"))
 _TURN = timedelta(milliseconds=20)
-"""How long the servers run alone, and then the whole job."""
+"""How long the server processes run alone in each round, and then the whole job."""
 _POLL = timedelta(microseconds=200)
 
 
@@ -61,16 +61,17 @@ def stop(
     *,
     alone: bool,
 ) -> Tree:
-    """Stop a tree. After an error it runs.
+    """Stop a tree once no data waits in its unaccepted unix connections. After an error the tree runs.
 
     :param stop_all: stops a running tree, and begins the pause.
     :param on_orphan: as for :func:`trees.stop`.
     :param alone: the tree is the whole job.
-    :raises NotAcceptedError: four attempts that end so give the job half of the allowed pause to accept.
+    :raises NotAcceptedError: the job did not accept in time. Four such attempts add up to half of the allowed
+        pause.
     """
-    patience = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
+    timeout = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
     deadline = (
-        time.monotonic() + (patience if alone else min(patience, _MULTI_TREE_ACCEPT_TIMEOUT)).total_seconds()
+        time.monotonic() + (timeout if alone else min(timeout, _MULTI_TREE_ACCEPT_TIMEOUT)).total_seconds()
     )
     turn = 0
     while True:
@@ -100,7 +101,9 @@ def stop(
 
 
 def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list[TreeProcess]:
-    """Parents first. One that would notice that its children are stopped must not run without them."""
+    """Return the processes to resume, parents first: the servers, and the children of those that would notice
+    a stopped child.
+    """
     found, watched = [], set[int]()
     for member in tree.living:
         if member in servers or member.pid in watched:
@@ -117,7 +120,9 @@ def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:
 
 
 def _blocked(tree: Tree) -> list[_BlockedListener]:
-    """The tree must be stopped. A client that has closed its end counts: it may have been the job's."""
+    """Return the stopped tree's listeners whose queues hold data that a dump would lose. A client that has
+    closed its end counts, since it may have been the job's.
+    """
     if not (busy := [one for one in _listeners(tree).values() if one.waiting]):
         return []
     holders: dict[int, list[TreeProcess]] = {}

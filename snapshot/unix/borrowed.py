@@ -1,4 +1,4 @@
-"""Using a socket of the job from outside."""
+"""Gives us a copy of one of the job's unix sockets, without changing its flags."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cw_snapshot.snapshot.kernel import procfs
 
 
 def borrow(pid: int, fd: int) -> socket.socket:
-    """A copy of a process's descriptor of a unix socket; the caller closes it.
+    """Return a copy of a process's descriptor of a unix socket. The caller closes it.
 
     :raises OSError: it is closed, or no socket.
     """

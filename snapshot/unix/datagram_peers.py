@@ -1,4 +1,4 @@
-"""Reconnecting a restored job's datagram sockets to collectors outside it, such as syslog or a statsd agent.
+"""Reconnects a restored job's datagram sockets to collectors outside it, such as syslog or a statsd agent.
 
 criu would connect them as root, and fail where nothing listens. We let it restore them unconnected, and then
 connect each with the rights of the process that holds it. Otherwise its sends fail, as they do when the
@@ -31,13 +31,15 @@ _CAPABILITIES = struct.Struct("=6I")
 
 
 def paths(folder: Path) -> list[str]:
-    """The absolute paths among the names of the collectors in criu's images."""
+    """Return the absolute paths of the outside sockets to which the job's datagram sockets are connected."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     return [diag.path_of(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL and e.usk.name[:1] == b"/"]
 
 
 def disconnect(folder: Path) -> dict[int, bytes]:
-    """Take the collectors out of criu's images. Returns their names, by the file ids of the job's sockets."""
+    """Remove the outside peers from criu's images. Returns their names, by the file id of the job's
+    socket.
+    """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     outside = {e.usk.ino: bytes(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL}
     names = {}
@@ -52,11 +54,12 @@ def disconnect(folder: Path) -> dict[int, bytes]:
 def reconnect(
     folder: Path, names: Mapping[int, bytes], pids: Mapping[int, int], root: Root, owner: Credentials | None
 ) -> list[str]:
-    """While criu holds the restored tasks. Returns a note for each collector that can't be reached.
+    """Connect the restored sockets to their outside peers while criu still holds the tasks. Returns a note
+    for each peer that can't be reached.
 
     :param names: what :func:`disconnect` returned.
-    :param pids: in our pid namespace, by the pids in the images.
-    :param owner: the job's; its processes don't connect through groups that it has left.
+    :param pids: each task's pid in our namespace, by its pid in the images.
+    :param owner: the job's owner. Groups that the owner has left since are not used for connecting.
     """
     left, notes = dict(names), []
     for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
@@ -86,7 +89,9 @@ def _descriptors(folder: Path, pids: Iterable[int]) -> Iterator[tuple[int, int, 
 
 
 def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
-    """In a thread of its own, which gives up our rights."""
+    """Connect a socket with a process's credentials. Call it in a thread of its own, because it drops our
+    rights for good.
+    """
     if name[:1] == b"\0":
         end.connect(name)  # in the socket's own network namespace; it has no permissions (unix(7))
         return
@@ -99,7 +104,9 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
 
 
 def _limit_capabilities(allowed: Sequence[int]) -> None:
-    """For this thread. A container's root has our uid, but not our capabilities."""
+    """Reduce this thread's effective capabilities to `allowed`. A container's root has our uid, but not our
+    capabilities.
+    """
     header = ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0))
     sets = ctypes.create_string_buffer(_CAPABILITIES.size)
     check(LIBC.capget(header, sets))

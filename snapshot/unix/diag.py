@@ -1,4 +1,4 @@
-"""Unix sockets as the kernel lists them: sock_diag(7) and net/unix/diag.c."""
+"""Lists unix sockets through the kernel's sock_diag(7) (net/unix/diag.c)."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _MESSAGE = struct.Struct("=xBBxI8x")
 
 @dataclass(frozen=True, slots=True)
 class UnixSocket:
-    """One socket."""
+    """One unix socket as sock_diag reports it."""
 
     inode: int
     type: int
     state: int
     name: bytes = b""
-    """An accepted socket has that of its listener."""
+    """The name that it is bound to. An accepted socket has its listener's."""
     peer: int = 0
     """Inode of the other end; 0 also if that is closed, or not accepted yet."""
     waiting: tuple[int, ...] = ()
@@ -42,18 +42,18 @@ class UnixSocket:
 
 
 def name_text(name: bytes) -> str:
-    """A socket's name as /proc/net/unix shows it: an abstract one begins with `@`."""
+    """Format a socket's name as /proc/net/unix does: an abstract one begins with `@`."""
     shown = name.replace(b"\0", b"@") if name[:1] == b"\0" else name.partition(b"\0")[0]
     return shown.decode(errors="backslashreplace")
 
 
 def path_of(name: bytes) -> str:
-    """The path in a socket's name; empty for an abstract one."""
+    """Return the path in a socket's name; "" for an abstract name."""
     return os.fsdecode(name.partition(b"\0")[0])
 
 
 def parse(answers: Iterable[bytes], only: Container[int] | None = None) -> dict[int, UnixSocket]:
-    """The sockets in the bodies of the kernel's answers, by inode.
+    """Parse the bodies of sock_diag's answers into sockets, by inode.
 
     :param only: the inodes of interest.
     """
@@ -71,7 +71,7 @@ def parse(answers: Iterable[bytes], only: Container[int] | None = None) -> dict[
 
 
 def list_sockets(states: int = ANY_STATE, only: Container[int] | None = None) -> dict[int, UnixSocket]:
-    """The unix sockets of this thread's network namespace, as in :func:`parse`. Empty without
+    """List the unix sockets of this thread's network namespace, by inode. The result is empty without
     CONFIG_UNIX_DIAG, which criu needs too.
 
     :param states: a bit for each state of interest.

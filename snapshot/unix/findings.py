@@ -1,4 +1,4 @@
-"""Preflight's rules about unix sockets whose other end is outside the job."""
+"""Preflight checks of unix sockets whose other end is outside the job."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _IN_FLIGHT = re.compile(r"^scm_fds:\s*[1-9]", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class ExternalConnection:
-    """A socket of the job that is connected to another process."""
+    """A unix socket of the job that is connected to a process outside the job."""
 
     end: UnixSocket
     holder: str
-    """Process and descriptor."""
+    """The process and descriptor that hold it, for messages."""
     stdio: bool = False
     peer_name: bytes = b""
     program: str = ""
@@ -49,7 +49,7 @@ class ExternalConnection:
 
 
 def finding_for(one: ExternalConnection) -> Finding | None:
-    """What the user must know about such a connection."""
+    """Return the refusal or warning for a unix connection that leaves the job; None if it is harmless."""
     end, name = one.end, diag.name_text(one.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
     peer = " ".join(filter(None, (name or client, one.program and f"({one.program})")))
@@ -80,7 +80,10 @@ def finding_for(one: ExternalConnection) -> Finding | None:
 
 
 def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """:param viewer: a process of the job's network namespace."""
+    """Yield a finding for each unix connection that leaves the job and won't simply be restored.
+
+    :param viewer: a process of the job's network namespace.
+    """
     holders: dict[int, list[tuple[ProcessInfo, int]]] = {}
     for process in facts:
         for d in process.descriptors:
@@ -105,8 +108,9 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Finding]:
-    """An accepted socket belongs to its client's network namespace (net/unix/af_unix.c,
-    unix_stream_connect), and criu looks only in the job's."""
+    """Refuse a unix socket that belongs to another network namespace, since criu looks only in the job's. An
+    accepted socket belongs to its client's (net/unix/af_unix.c, unix_stream_connect).
+    """
     with suppress(OSError):  # closed meanwhile
         link = procfs.PROC / f"{process.member.pid}/fd/{fd}"
         if os.getxattr(link, "system.sockprotoname").startswith(b"UNIX") and link.stat().st_ino == inode:

@@ -1,4 +1,4 @@
-"""Connecting the unix sockets in criu's images, which criu dumped without their other ends.
+"""Connects the unix sockets in criu's images, which criu dumped without their other ends.
 
 criu_cow_c/dump_fixes/unix_peers.c has hidden those, and recorded them. A connection to a process outside the
 job stays as criu saw it: closed by the other end, with what the job had not read yet.
@@ -28,12 +28,15 @@ _INODE_AND_FAMILY = struct.Struct("=I2x")
 
 
 def prepare(folder: Path) -> None:
-    """Before the dump: ask our library in criu for its part."""
+    """Create the file in which our library in criu records the sockets' peers. It does so only if the file
+    exists before the dump.
+    """
     (folder / _PEERS_FILE).touch()
 
 
 def patch_images(folder: Path) -> list[Finding]:
-    """Give each socket its other end. Returns warnings about those that the job can't open again.
+    """Reconnect each unix socket in criu's images to its peer. Returns warnings about connections that the
+    job can't open again.
 
     :raises NotAcceptedError: somebody resumed the job before the dump, and it sent what criu can't read.
     """
@@ -79,15 +82,18 @@ def _peer_names(data: bytes) -> dict[int, bytes]:
 
 
 def _clear_name(usk: Any) -> None:
-    """An accepted socket has its listener's name, which may be a daemon's. criu would unlink it
-    (criu/sk-unix.c, unlink_sk), and never binds it."""
+    """Clear a socket's name in its image entry. An accepted socket has its listener's name, which may be a
+    daemon's; criu would unlink that (criu/sk-unix.c, unlink_sk), and never binds it.
+    """
     usk.name = b""
     for field in ("file_perms", "name_dir", "deleted"):
         usk.ClearField(field)
 
 
 def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
-    """The entry that criu itself writes for such a peer (criu/sk-unix.c, fix_external_unix_sockets)."""
+    """Build the entry that criu itself would write for a datagram peer outside the job (criu/sk-unix.c,
+    fix_external_unix_sockets).
+    """
     entry = type(like)()
     entry.CopyFrom(like)
     usk = entry.usk
@@ -98,7 +104,9 @@ def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
 
 
 def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
-    """criu looks for a socket's peer among the entries before it (criu/sk-unix.c, try_resolve_unix_peer)."""
+    """Order the entries so that each socket follows its peer, since criu looks for the peer among the earlier
+    ones (criu/sk-unix.c, try_resolve_unix_peer).
+    """
     left, ordered = dict(sockets), list[Any]()
     for first in sockets:
         chain, inode = [], first

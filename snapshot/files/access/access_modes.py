@@ -1,4 +1,6 @@
-"""How a job has its files open, as the bits of access(2), and which of them root has handed to it."""
+"""Finds the access (bits of access(2)) with which a job has each file open, and the streams that root gave
+it.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +16,22 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
 
 KEY = "opens"
-"""In a tree's metadata: :func:`of_non_regular_files`. Snapshots of the first two releases lack it, and
-:data:`GIVEN`.
+"""The key of the result of :func:`of_non_regular_files` in a tree's metadata. Snapshots of the first two
+releases lack it, and :data:`GIVEN`.
 """
 GIVEN = "given_streams"
-"""In a tree's metadata: the paths of the standard streams that root has opened for the job."""
+"""The key in a tree's metadata for the paths of the standard streams that root has opened for the job."""
 GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
-"""The same as JSON, in the environment of a restored job's cw-init."""
+"""The environment variable of a restored job's cw-init that holds the :data:`GIVEN` paths as JSON."""
 
 _BITS = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
 def of_flags(flags: int, *, mapped: bool = False) -> int:
-    """:param mapped: shared and writable."""
+    """Return the access bits that correspond to the flags of open(2).
+
+    :param mapped: the file is mapped shared and writable.
+    """
     if mapped:
         return os.R_OK | os.W_OK
     return os.F_OK if flags & os.O_PATH else _BITS.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
@@ -37,13 +42,14 @@ def of_record(record: FileRecord) -> int:
 
 
 def working_folder_ids(folder: Path) -> set[int]:
-    """The ids of the working and root folders in criu's images."""
+    """Return the file ids of the processes' working and root folders in criu's images."""
     found = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
     return {file_id for fs in found for file_id in (fs.cwd_id, fs.root_id)}
 
 
 def of_entry(reg: Any, working: Collection[int]) -> int:
-    """For an entry of files.img. A descriptor's always has a flag, if only O_LARGEFILE.
+    """Return the access bits for an entry of files.img. A descriptor's entry always has a flag set, if only
+    O_LARGEFILE.
 
     :param working: see :func:`working_folder_ids`.
     """
@@ -53,20 +59,23 @@ def of_entry(reg: Any, working: Collection[int]) -> int:
 
 
 def of_link(link: Path) -> int:
-    """For a link in /proc/PID. Its own permissions show how the file is open (fs/proc/fd.c,
-    tid_fd_update_inode)."""
+    """Return the access bits for a link in /proc/PID. The link's own permissions show how the file is open
+    (fs/proc/fd.c, tid_fd_update_inode).
+    """
     if link.name in ("cwd", "root", "exe"):
         return os.X_OK
     return link.lstat().st_mode >> 6 & (os.R_OK | os.W_OK)
 
 
 def made_by_criu(folder: Path, entries: Iterable[Any]) -> set[int]:
-    """The ids of deleted files and terminals."""
+    """Return the ids of the files that criu creates itself: deleted files and terminals."""
     return images.remapped(folder) | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}
 
 
 def of_non_regular_files(folder: Path) -> dict[str, int]:
-    """By path, the folders, FIFOs, devices and inotify watches in criu's images."""
+    """Return the access bits, by path, of the folders, FIFOs, devices and inotify watches in criu's
+    images.
+    """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     made, working, found = made_by_criu(folder, entries), working_folder_ids(folder), dict[str, int]()
     for entry in entries:
@@ -81,7 +90,8 @@ def of_non_regular_files(folder: Path) -> dict[str, int]:
 
 
 def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: str) -> list[str]:
-    """At a take. Never by the job's word alone, if a user can have it taken.
+    """Return the paths of the standard streams that root has opened for the job, for a take to record. If an
+    ordinary user can request the take, nothing that the job controls is trusted.
 
     :param stdio: the link texts of the root's descriptors 0, 1 and 2.
     :param init: the command line of the cw-init above it. Without one, only root can take the job.
@@ -97,7 +107,8 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
 
 
 def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
-    """At a restore. An older snapshot's streams count as given if they can have been.
+    """Return the paths of the standard streams that root had opened for the job. An older snapshot does not
+    say, so every stream that root can have opened counts.
 
     :param by_pid: the job was not started by `run`.
     """

@@ -1,8 +1,8 @@
-"""Making sure that criu opens the job's files and no others.
+"""Makes sure that criu opens the job's files and no others.
 
 criu opens them by name, as root, and follows links. So the names are checked once more just before it starts,
 and what it did open is checked while it still holds the tasks. A user who swaps a name in between loses the
-restore and gains nothing. Both checks are made as the job's owner (:mod:`.access.owner`).
+restore and gains nothing. Both checks are made as the job's owner (:mod:`.owner`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ def _refusal(path: str, why: object) -> FilesDifferError:
 
 
 class OpenedFiles:
-    """The files that the images in `folder` name.
+    """Checks the files that criu's images in `folder` name: their paths now, and with :meth:`check` what criu
+    opened.
 
     :raises FilesDifferError: a name leads to somebody else's file, or to one that the owner may not open.
     """
@@ -81,8 +82,10 @@ class OpenedFiles:
         access.call(lambda: self._check_names(plain, working, watching))
 
     def _watch_paths(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
-        """The id, watch descriptor and path of each inotify watch. A stand-in has no descriptor here: criu
-        may prefer a deleted file of the job's to it. Only in a sandbox is it the owner's, and checked."""
+        """Return the file id, watch descriptor and path of each inotify watch. A substitute for a missing
+        file gets no watch descriptor here, because criu may use a deleted file of the job's instead. Only in
+        a sandbox does the substitute belong to the owner, and get checked.
+        """
         found = []
         for entry in entries:
             for watch in entry.ify.wd:
@@ -113,7 +116,9 @@ class OpenedFiles:
                 self._watches.setdefault(file_id, {})[number] = path
 
     def _check_name(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
-        """Returns the resolved path if a user can change where it leads, or `always`; else empty."""
+        """Check that the owner may open a path. Returns the resolved path if a user can change where it
+        leads, or if `always`; else "".
+        """
         try:
             with self._access.hold(path, wanted, may_run=True) as held:
                 self._check_owner(file_id, held.stat)
@@ -131,7 +136,9 @@ class OpenedFiles:
             return "" if path.startswith("/dev/pts/") else path
 
     def _is_execute_only(self, fd: int, path: str, wanted: int) -> bool:
-        """Whether the owner may only execute a file, so that no descriptor of it must turn up."""
+        """Return whether the owner may only execute a file, in which case the job must not get a descriptor
+        of it.
+        """
         try:
             self._access.require(fd, path, wanted)
         except DeniedError:
@@ -143,9 +150,10 @@ class OpenedFiles:
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
-        """Compare what the restored tasks hold.
+        """Check that the restored tasks hold exactly the files that were checked before, and raise
+        `FilesDifferError` if not.
 
-        :param pids: in our pid namespace, by the pids in the images.
+        :param pids: each task's pid in our namespace, by its pid in the images.
         """
         held: dict[tuple[int, int, int, int, bool], Path] = {}
         watching: dict[int, str] = {}
@@ -161,7 +169,7 @@ class OpenedFiles:
                 if file_id in self._named:
                     file, wanted = (file_id, now.st_dev, now.st_ino), uses.of_link(link)
                     mapped = name.startswith("map_files/")
-                    # A new file, mode or ACL shows in the change time. This runs in the pause of a move.
+                    # A new file, mode or ACL shows in the change time. This runs in the pause of a migration.
                     same = self._reached.get(file) == (now.st_ctime_ns, wanted)
                     if not same or (now.st_mode & 0o111 and not mapped):
                         held[(*file, wanted, mapped)] = link
@@ -178,7 +186,9 @@ class OpenedFiles:
             self._inside.add((file_id, now.st_dev, now.st_ino))
 
     def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
-        """The name proves nothing here: a file of the host may have the same."""
+        """Return why an opened file is not the container's file at `path`, or "". Equal paths prove nothing:
+        the host may have a file of the same name.
+        """
         try:
             same = os.path.samestat(
                 (lstat_path if stat.S_ISLNK(opened.st_mode) else stat_path)(path, self._root), opened
@@ -190,7 +200,9 @@ class OpenedFiles:
     def _check_access(
         self, held: Mapping[tuple[int, int, int, int, bool], Path], watching: Mapping[int, str]
     ) -> None:
-        """As the owner. Even a file of the same inode number may be a new one."""
+        """Check, as the owner, that each opened file may be opened. Even a file with the same inode number
+        may be a new one.
+        """
         for (file_id, device, inode, wanted, mapped), link in held.items():
             path = self._named[file_id]
             with as_ourselves():
@@ -212,7 +224,7 @@ class OpenedFiles:
                 raise FilesDifferError(count=len(lines), evidence=lines)
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
-        """File ids, each with its link in /proc/PID."""
+        """Yield the id of each file that a task holds, with the name of its link in /proc/PID."""
         (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
         if (table := self._folder / f"fdinfo-{ids.files_id}.img").exists():
             for one in images.load(table, "fdinfo", "fdinfo_entry"):

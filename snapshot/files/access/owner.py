@@ -1,4 +1,4 @@
-"""Asking the kernel what a job's owner may do with the job's files, and doing it as the owner.
+"""Asks the kernel what a job's owner may do with the job's files, and runs file operations as that owner.
 
 criu opens files as root. Without this, a job would get whatever has the name of one of its files by then.
 """
@@ -29,16 +29,17 @@ _ACCESS_TEXT = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and wr
 
 
 class DeniedError(Exception):
-    """The owner may not do something with a path. The text says what, and why."""
+    """The job's owner may not access a path. The message says which access was denied, and why."""
 
 
 class OwnerAccess:
-    """The owner of a job that has, or will have, this root folder.
+    """Checks and performs file access with the credentials of a job's owner, below the job's root folder.
 
     :param uid: the owner, outside containers. In one, the rights of its process count.
     :param given: the standard streams that root has opened for the job, outside containers.
     :param log: the job's log in the state directory.
-    :param trust: root lifts the rule. It stays in a sandbox, whose user can mount any file anywhere.
+    :param trust: skip the checks (`restore --trust`). This has no effect in a sandbox, whose user can mount
+        any file anywhere.
     :raises ProcessGoneError: the container has ended.
     """
 
@@ -48,7 +49,7 @@ class OwnerAccess:
         self.root = root
         self.sandbox = isinstance(root, ContainerRoot) and bool(root.user and root.user[0])
         self.who: Credentials | None = None
-        """None if the restore may do what root may."""
+        """The owner's credentials; None if the restore may do whatever root may."""
         if isinstance(root, ContainerRoot):
             given, log = (), None
             if self.sandbox or not (trust or root.user):
@@ -61,15 +62,16 @@ class OwnerAccess:
         """The container's own files, which come from the snapshot."""
 
     def call(self, work: Callable[[], _T]) -> _T:
-        """Call `work` as the owner; see :func:`..kernel.credentials.call_as`."""
+        """Call `work` with the owner's credentials, and return its result."""
         return credentials.call_as(self.who, work)
 
     @contextmanager
     def hold(self, path: str, wanted: int, *, may_run: bool = False) -> Iterator[PathHandle]:
-        """Within :meth:`call`, hold a file that the job may have open so.
+        """Yield an O_PATH handle of a file, if the owner has the `wanted` access (bits of access(2)) to it.
+        Call it within :meth:`call`.
 
         :param may_run: for reading, it is enough that the owner may execute it.
-        :raises DeniedError, OSError: the second for any other cause.
+        :raises DeniedError, OSError: the first if access is denied, the second for any other cause.
         """
         with ExitStack() as stack:
             try:
@@ -85,7 +87,7 @@ class OwnerAccess:
             yield held
 
     def require(self, fd: int, path: str, wanted: int, *, may_run: bool = False) -> None:
-        """As :meth:`open_path`, for a file that is held already."""
+        """Raise :class:`DeniedError` unless the owner has the `wanted` access to the open file `fd`."""
         try:
             self._require(fd, wanted, may_run)
         except OSError as error:
@@ -110,7 +112,9 @@ class OwnerAccess:
         return DeniedError(f"uid {self.who.uid} may not {what} ({error.strerror}); {fix}")
 
     def is_supplied_by_root(self, path: str, wanted: int = os.W_OK) -> bool:
-        """Whether root supplies the file, so that the job keeps it whatever the owner may do."""
+        """Return whether root supplied the file to the job, which then keeps it whatever the owner's rights
+        are.
+        """
         if self.who is None or self.sandbox:
             return False
         if Path(path) in self._log or path in self.carried:
@@ -121,7 +125,8 @@ class OwnerAccess:
             now, in_roots = held.stat, bool(held.above) and not os.fstat(held.above[-1]).st_uid
             if path in self.given:
                 return not now.st_uid or (in_roots and now.st_uid == self.who.uid)
-            if stat.S_ISDIR(now.st_mode):  # `run --user` in root's home: such a working folder gives nothing
+            if stat.S_ISDIR(now.st_mode):
+                # After `run --user` in root's home: a working folder that it can't enter grants nothing.
                 return wanted == os.X_OK and not now.st_uid and not self._may_enter(held.fd)
             ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).is_own_binary or OLD_COPY.match(path)
             return bool(ours) and in_roots and not (wanted & os.W_OK or isinstance(self.root, ContainerRoot))
@@ -134,14 +139,18 @@ class OwnerAccess:
         return False
 
     def owner_applies(self, decision: FileDecision) -> bool:
-        """Whether the owner carries out a decision. What is in the state directory is left to root."""
+        """Return whether a decision is applied with the owner's credentials. Files in the state directory are
+        left to root.
+        """
         record = decision.record
         above_log = any(Path(record.path) in log.parents for log in self._log)
         launcher = decision.act is FileAction.REDIRECT and record.is_own_binary
         return self.who is None or not (above_log or launcher or self.is_supplied_by_root(record.path))
 
     def why_cannot_open(self, path: str, wanted: int) -> str:
-        """Within :meth:`call`: why the owner may not open a file so. Empty also if it is missing."""
+        """Return why the owner may not open a file with the `wanted` access; "" if they may, or if the file
+        is missing. Call it within :meth:`call`.
+        """
         try:
             with suppress(OSError), self.hold(path, wanted, may_run=True):
                 pass
@@ -150,7 +159,9 @@ class OwnerAccess:
         return ""
 
     def why_cannot_create(self, path: str | Path) -> str:
-        """Within :meth:`call`: why the owner may not make this name, with the folders that it lacks."""
+        """Return why the owner may not create this path and its missing folders, or "". Call it within
+        :meth:`call`.
+        """
         for folder in Path(path).parents if self.who else ():
             try:
                 with open_path(folder, self.root) as held:
@@ -169,7 +180,8 @@ class OwnerAccess:
         *,
         only_changes: bool = False,
     ) -> list[FileDecision]:
-        """Turn what the owner could not do into refusals. Nothing is changed.
+        """Return the decisions, with a refusal in place of each that the owner may not carry out. No file is
+        changed.
 
         :param only_changes: skip the files that stay as they are.
         """
@@ -180,9 +192,7 @@ class OwnerAccess:
                 return decision
             if not (why := self._why_cannot_apply(decision, redirect_to)):
                 return decision
-            if refused and not self.why_cannot_open(
-                path, os.F_OK
-            ):  # else its size and owner are not theirs to know
+            if refused and not self.why_cannot_open(path, os.F_OK):  # else we would leak its size and owner
                 why = f"{decision.why.partition(';')[0]}, and {why}"
             return replace(decision, act=FileAction.REFUSE, why=why)
 
@@ -191,7 +201,7 @@ class OwnerAccess:
     def _why_cannot_apply(self, decision: FileDecision, redirect_to: Path | None) -> str:
         record, act = decision.record, decision.act
         if not (decision.creates or act is FileAction.REWIND):
-            is_file = record.id and act is not FileAction.OLD_COPY  # places have no id
+            is_file = record.id and act is not FileAction.OLD_COPY  # folders, FIFOs and sockets have no id
             return self.why_cannot_open(record.path, uses.of_record(record)) if is_file else ""
         if not self.owner_applies(decision):
             return ""
@@ -206,7 +216,7 @@ class OwnerAccess:
         return self.why_cannot_create(target) or (source and self.why_cannot_open(source, os.R_OK))
 
     def refusals(self, opens: Mapping[str, int]) -> list[FileDecision]:
-        """About those of these paths that the owner may not open so."""
+        """Return a refusal for each path that the owner may not open with the access given for it."""
         whys = (
             self.call(lambda: [*map(self.why_cannot_open, opens, opens.values())])
             if self.who and opens

@@ -1,7 +1,7 @@
-"""The unix sockets and deleted files of a user's job, which criu makes by name, as that user.
+"""Has criu recreate a job's unix sockets and deleted files as the job's owner, not as root.
 
-criu_cow_c/restore/as_user.c switches its credentials for these calls. Here the images are fitted to what a
-user can make. A job may hold a deleted file that its owner can't recreate, such as a library that was
+criu_cow_c/restore/as_user.c switches its credentials for these calls. This module adapts the images to what
+that user can create. A job may hold a deleted file that its owner can't recreate, such as a library that was
 updated: that comes back in another folder, since nobody needs its name.
 """
 
@@ -32,7 +32,7 @@ from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
 
 _INSTRUCTIONS = "as-user"
 _CHOWN = 1 << 0
-"""linux/capability.h."""
+"""The bit of CAP_CHOWN (linux/capability.h)."""
 _TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
 
 
@@ -52,7 +52,7 @@ def _require_folder(path: str | Path, root: Root) -> None:
 
 
 def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDecision]:
-    """About the sockets that the owner may not bind. Nothing is changed."""
+    """Return a refusal for each socket path that the owner may not bind. Nothing is changed."""
     sockets = [place.path for place in places if place.need is PathKind.SOCKET]
     whys = access.call(lambda: [*map(access.why_cannot_create, sockets)]) if sockets else []
     named = zip(sockets, whys, strict=True)
@@ -62,7 +62,7 @@ def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDe
 
 
 def folders(folder: Path, uid: int) -> list[str]:
-    """The folders in which criu makes a socket or deleted file that belongs to this user."""
+    """Return the folders in which criu will create a socket, or a deleted file that belongs to this user."""
     numbers, found = ghosts.ghost_ids(folder), []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.id in numbers and ghosts.read_header(folder, numbers[entry.id]).uid == uid:
@@ -73,7 +73,8 @@ def folders(folder: Path, uid: int) -> list[str]:
 
 
 class RecreatedFiles:
-    """Call the methods in the order they are defined.
+    """Prepares one restore so that criu creates sockets and deleted files as the job's owner. Call the
+    methods in the order they are defined.
 
     :param folder: criu's images.
     :param own: a folder of root's on a disk.
@@ -86,7 +87,9 @@ class RecreatedFiles:
         self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
 
     def adapt_images(self) -> None:
-        """Change what the owner could not make as the images have it."""
+        """Change the owners, modes and paths in criu's images that the job's owner could not create as they
+        are.
+        """
         if (who := self._who) is None:
             return
         entries = images.load(self._folder / "files.img", "fdinfo", "file_entry")
@@ -103,7 +106,7 @@ class RecreatedFiles:
         images.store(self._folder / "files.img", entries)
 
     def _adapt_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
-        """All its names move together: criu links them to one file."""
+        """Adapt one deleted file. All its names change together, because criu links them to one file."""
         ghost = ghosts.read_header(self._folder, number)
         as_it_was = ghost.SerializeToString()
         _assign_owner(ghost, who)
@@ -132,8 +135,9 @@ class RecreatedFiles:
             ghosts.replace_header(self._folder, number, ghost)
 
     def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:
-        """The name without root's links, which a user's restore would not follow; empty if the owner can't
-        make it."""
+        """Return the path with root's symbolic links resolved, since a user's restore would not follow them;
+        "" if the owner can't create it.
+        """
         above = ghosts.nearest_folder(Path(name), self._root)
         try:
             call_as(who, partial(_require_folder, above, self._root))
@@ -144,8 +148,10 @@ class RecreatedFiles:
             return ""
 
     def write_instructions(self) -> None:
-        """Tell criu, after the last change to the images."""
-        (orders := self._folder / _INSTRUCTIONS).unlink(missing_ok=True)
+        """Write the file that tells our library in criu which paths to create as the owner. Call it after the
+        last change to the images.
+        """
+        (instructions := self._folder / _INSTRUCTIONS).unlink(missing_ok=True)
         if (who := self._who) is None:
             return
         deleted = images.remapped(self._folder)
@@ -155,15 +161,17 @@ class RecreatedFiles:
                 fields.append(entry.reg.name)
             elif name := entry.usk.name.partition(b"\0")[0]:
                 fields.append(name)
-        orders.write_bytes(b"".join(os.fsencode(field) + b"\0" for field in fields))
+        instructions.write_bytes(b"".join(os.fsencode(field) + b"\0" for field in fields))
 
     def confirm(self) -> None:
-        """When criu has made the tasks, before any runs."""
+        """Raise :class:`CriuStayedRootError` if criu ignored the instructions. Call it when criu has created
+        the tasks, before any of them runs.
+        """
         if (self._folder / _INSTRUCTIONS).exists():
             raise CriuStayedRootError
 
     def remove(self) -> None:
-        """When criu is gone."""
+        """Remove the temporary folder for deleted files. Call it after criu has exited."""
         if self._spare:
             with suppress(OSError):
                 shutil.rmtree(self._spare)
@@ -181,5 +189,5 @@ def _assign_owner(perms: Any, who: Credentials) -> None:
 
 
 def _as_utf8(name: str) -> str:
-    """criu's images can be given only names in UTF-8."""
+    """Replace the bytes of a name that are not UTF-8, because we can't write those into criu's images."""
     return os.fsencode(name).decode(errors="replace")

@@ -1,4 +1,4 @@
-"""Whether a restored inotify watch is on the file that its path names, as the job's owner sees it."""
+"""Checks that each restored inotify watch is on the file that the job's owner finds at its path."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ _IN_DELETE_SELF = 0x400
 
 
 def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]) -> Iterator[str]:
-    """Within :meth:`OwnerAccess.call`: a line for each watch that is on another file, or a forbidden one.
+    """Yield a message for each watch that is on another file, or on one that the owner may not read. Call it
+    within :meth:`OwnerAccess.call`.
 
     We watch each file ourselves, because on btrfs and overlayfs stat(2) shows other numbers than fdinfo.
 
     :param fdinfo: of the job's inotify descriptor.
-    :param paths: by watch descriptor.
+    :param paths: the expected path of each watch descriptor.
     """
     with as_ourselves():  # it would count against the owner's limits
         ours = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")

@@ -1,4 +1,6 @@
-"""Areas: the writable file systems that vanish with a container, so that a snapshot must carry them."""
+"""Finds a container's areas: the writable file systems that vanish with it, so that a snapshot must store
+their files.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +21,25 @@ _RUNTIME_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
 """Where podman and CRI-O, Docker, and containerd mount a container's /dev/shm on the host."""
 _EMPTY_DIR = "/kubernetes.io~empty-dir/"
 _STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
-"""Elsewhere an emptyDir tends to hold a data set, or credentials that the new pod gets afresh."""
+"""The mount points at which an emptyDir is stored in the snapshot. Elsewhere an emptyDir tends to hold a data
+set, or credentials that the new pod gets afresh.
+"""
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Whether `path` is that folder or lies below it."""
+    """Return whether `path` is that folder or lies below it."""
     return f"{path}/".startswith(f"{folder.rstrip('/')}/")
 
 
 def innermost(path: str, folders: Collection[str]) -> str:
-    """The deepest of `folders` that `path` is within, or else "/"."""
+    """Return the deepest of `folders` that contains `path`, or "/" if none does."""
     while path and path not in folders:
         path = path.rpartition("/")[0]
     return path or "/"
 
 
 class WritableAreas:
-    """A container's mounts, sorted by what a snapshot does with them. Pure.
+    """A container's mounts, classified by whether a snapshot stores their files. No I/O.
 
     :param host: the mounts outside of containers.
     :param overlay: its root is an overlay whose upper folder we know.
@@ -44,11 +48,11 @@ class WritableAreas:
     def __init__(self, mounts: Iterable[Mount], host: Sequence[Mount], *, overlay: bool) -> None:
         visible = {mount.point: mount for mount in mounts}
         self.points = set(visible)
-        """Where one mount or area ends and another begins."""
+        """The paths at which a mount or area begins."""
         self.carried: list[str] = []
         self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
         self.left_out: list[str] = []
-        """Writable places that are not carried, though they may vanish with the container."""
+        """Writable mounts that are not stored, though they may vanish with the container."""
         self.own_dev = False
         """Whether /dev is a tmpfs of this container's."""
         for point, mount in sorted(visible.items()):
@@ -69,7 +73,7 @@ class WritableAreas:
             self.in_memory.add(_SHM)
 
     def is_stored(self, path: str) -> bool:
-        """Whether a path lies in a carried area."""
+        """Return whether a path lies in an area whose files the snapshot stores."""
         return innermost(path, self.points) in self.carried
 
 
@@ -80,7 +84,7 @@ def _is_private(mount: Mount, outside: Collection[str]) -> bool:
 
 
 def of_container(root: ContainerRoot) -> WritableAreas:
-    """The areas of a running container."""
+    """Return the writable areas of a running container."""
     host = parse_mounts((PROC / "self/mountinfo").read_bytes())
     with suppress(OSError):  # we may be in a pod ourselves
         host += parse_mounts((PROC / "1/mountinfo").read_bytes())
@@ -89,7 +93,7 @@ def of_container(root: ContainerRoot) -> WritableAreas:
     devices = {mount.point: mount.device for mount in mounts}
 
     def is_there(point: str) -> bool:
-        """A later mount may hide it."""
+        """Return whether the area is still visible: a later mount may hide it."""
         with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
             seen = stat_path(point, root)
             same = devices[innermost(point, devices)] == seen.st_dev

@@ -1,4 +1,4 @@
-"""How a snapshot stores what a container has written (docs/internals/container-files.md). Pure."""
+"""The format in which a snapshot stores what a container has written (docs/internals/container-files.md)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 
 KEY = "changes"
-"""Of the summary in a tree's metadata."""
+"""The key of the :class:`ChangesSummary` in a tree's metadata."""
 LIST, DATA = "changes/list", "changes/data"
 _VERSION = 1
 _LARGEST = (1 << 63) - 1
@@ -36,7 +36,7 @@ class ChangeType(StrEnum):
     FILE = "file"
     FOLDER = "folder"
     OPAQUE = "opaque"
-    """A folder that shows nothing of the image's folder of that name."""
+    """A folder that hides the contents of the image's folder of that name."""
     SYMLINK = "symlink"
     HARDLINK = "hardlink"
     FIFO = "fifo"
@@ -48,12 +48,12 @@ FOLDERS = (ChangeType.FOLDER, ChangeType.OPAQUE)
 
 @dataclass(frozen=True, slots=True)
 class ChangeEntry:
-    """One name that a container has made, changed or deleted."""
+    """One path that a container has created, changed or deleted."""
 
     path: str
     type: ChangeType
     mode: int = 0
-    """Permissions."""
+    """The permission bits."""
     uid: int = 0
     gid: int = 0
     mtime_ns: int = 0
@@ -61,27 +61,27 @@ class ChangeEntry:
     target: str = ""
     """A symbolic link's text, or the path of the earlier file that a hard link shares."""
     extents: tuple[tuple[int, int, int], ...] = ()
-    """A file's bytes without its holes: offset in the file, offset in :data:`DATA`, length."""
+    """Where a file's bytes are stored, holes left out: offset in the file, offset in :data:`DATA`, length."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangesSummary:
-    """What a plan needs to know."""
+    """The part of a container's changes that is in the metadata. It is all that `restore --plan` reads."""
 
     areas: list[str]
-    """Those that have entries."""
+    """The mount points below which there are entries."""
     held: list[str]
     """The files among the entries that the job has open or mapped."""
     entries: int
     bytes: int
-    """The size of :data:`DATA`, which is left out if that is 0."""
+    """The size of the stream :data:`DATA`. A snapshot omits that stream if it is empty."""
     origin: str
     """Identifies the container's root folder."""
     version: int = _VERSION
 
     @classmethod
     def of(cls, metadata: Mapping[str, Any]) -> ChangesSummary:
-        """Raises :class:`ChangesUnreadableError`."""
+        """Read the summary from a tree's metadata. Raises :class:`ChangesUnreadableError`."""
         match metadata[KEY]:
             case {"version": version} if version != _VERSION:
                 raise ChangesUnreadableError(why=f"it has version {str(version)[:20]}, not {_VERSION}")
@@ -97,7 +97,9 @@ class ChangesSummary:
 
 
 def streams_of(metadata: Mapping[str, Any]) -> set[str]:
-    """The streams that a tree's summary counts on. Raises :class:`ChangesUnreadableError`."""
+    """Return the names of the streams that a tree's summary refers to. Raises
+    :class:`ChangesUnreadableError`.
+    """
     if KEY not in metadata:
         return set()
     summary = ChangesSummary.of(metadata)
@@ -105,8 +107,9 @@ def streams_of(metadata: Mapping[str, Any]) -> set[str]:
 
 
 def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
-    """The streams for these entries and their bytes; empty ones are left out. Every extent begins a page, so
-    that unchanged files deduplicate wherever they land."""
+    """Encode entries and their contents as streams, by name; empty streams are left out. Every extent starts
+    on a page boundary, so that unchanged files deduplicate wherever they land.
+    """
     lines, parts, end = [], [], 0
     names = [field.name for field in fields(ChangeEntry)]
     for entry, content in found:
@@ -124,7 +127,7 @@ def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str
 
 
 def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, ChangeEntry]:
-    """The entries of a list by path, folders before their contents.
+    """Parse and validate the stream :data:`LIST`. Returns the entries by path, folders before their contents.
 
     :raises ChangesUnreadableError: it is not what :func:`encode` writes.
     """

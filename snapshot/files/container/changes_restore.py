@@ -1,4 +1,4 @@
-"""Giving a new container what the snapshot's container had written.
+"""Writes the files that the snapshot's container had changed into a new container.
 
 Nothing can bring back a file of the image once it is overwritten or deleted. So a restore first marks the
 container with the time, in an attribute that only the host's root can see or change. If it fails and can't
@@ -45,7 +45,8 @@ _MAX_EXISTING = 500_000
 
 
 class ContainerUnfitError(CwError):
-    """This container can't take the files that the snapshot's container had written; nothing was started.
+    """The files that the snapshot's container had written can't be restored into this container; nothing was
+    started.
 
     Fix: do what each line says, or restore into a new container that has the mounts of the old one.
     """
@@ -55,7 +56,9 @@ class ContainerUnfitError(CwError):
 
 
 class RestoredChanges:
-    """Call the methods in the order they are defined. They raise :class:`ContainerUnfitError`."""
+    """Restores a container's changed files into a new container. Call the methods in the order they are
+    defined. They raise :class:`ContainerUnfitError`.
+    """
 
     def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, policy: FilePolicy) -> None:
         self._summary = ChangesSummary.of(metadata)
@@ -70,12 +73,12 @@ class RestoredChanges:
         self._begun = 0
         """When this restore marked the container, in nanoseconds; 0 if it did not."""
         self.held = frozenset(path for path in self._summary.held if not is_hook_folder(path))
-        """The job's open files that :meth:`write` makes."""
+        """The job's open files that :meth:`write` creates."""
 
     def plan(self) -> list[Finding]:
-        """Warnings. Nothing is changed."""
+        """Check that the container can receive the changes, and return warnings. Nothing is changed."""
         why = "it was writable and the container's own, and here it is read-only, shared or not mounted"
-        areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions took it
+        areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions stored it
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
         if self._read_mark(_BEGUN):
             what = "a failed restore has left files in this container: this one must replace them all"
@@ -87,14 +90,17 @@ class RestoredChanges:
             Finding("container-used", Severity.WARNING, what, f"pid {self._root.pid}", "use a new container")
         ]
 
-    def write(self, pour: WriteStoredFile, tag: str, notes: list[str]) -> None:
-        """Write the changes.
+    def write(self, write_stored: WriteStoredFile, tag: str, notes: list[str]) -> None:
+        """Write the snapshot's changes into the container.
 
         :param tag: goes into the names of backups.
         :param notes: receives lines for the user.
         """
         summary = self._summary
-        with _fetched(pour, LIST, summary.entries) as text, _fetched(pour, DATA, summary.bytes) as data:
+        with (
+            _fetched(write_stored, LIST, summary.entries) as text,
+            _fetched(write_stored, DATA, summary.bytes) as data,
+        ):
             entries = decode(text.read(), summary.areas, os.fstat(data.fileno()).st_size)
             if len(entries) != summary.entries or not self.held <= entries.keys():
                 raise ChangesUnreadableError(why="it does not match its summary")
@@ -114,7 +120,7 @@ class RestoredChanges:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
 
     def as_written(self, record: FileRecord) -> FileRecord:
-        """A record with the inode that :meth:`write` gave it."""
+        """Return a file's record with the inode number that it got from :meth:`write`."""
         assert self._writer is not None, "write() comes first"
         return replace(record, ino=self._writer.inodes.get(record.path, record.ino))
 
@@ -138,9 +144,9 @@ class RestoredChanges:
                 self._mark(_BEGUN, 0)
 
     def end(self, *, went: bool) -> None:
-        """Let go of the container.
+        """Close our handles on the container, and mark it as used if the job runs.
 
-        :param went: the job runs.
+        :param went: the restore succeeded, and the job runs.
         """
         self._writer = None
         self._opened.close()
@@ -160,7 +166,9 @@ class RestoredChanges:
         return self._writer
 
     def _next_tick(self) -> int:
-        """A time later than that of every change so far. The file system's clock advances in steps."""
+        """Wait for the file system's clock, which advances in steps, to pass every change so far, and return
+        its time.
+        """
         first = now = self._mark(_BEGUN, 0)
         while first and now == first:
             time.sleep(0.001)
@@ -181,7 +189,7 @@ class RestoredChanges:
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
     def _existing_changes(self) -> dict[str, WalkedEntry]:
-        """What this container has written so far."""
+        """List what this container has written so far, by path."""
         found: dict[str, WalkedEntry] = {}
         for area in self._areas.carried:
             for seen in walk(self._root, self._areas, area):
@@ -213,7 +221,9 @@ class RestoredChanges:
     def _changed_later(
         self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
     ) -> list[str]:
-        """A job's work in this container's overlay that the entries would destroy."""
+        """Return the paths that a job has changed in this container's overlay, and that the entries would
+        overwrite. Refuses unless the policy is `--files rewind`.
+        """
 
         def is_lost(seen: WalkedEntry, entry: ChangeEntry) -> bool:
             now = seen.stat
@@ -243,7 +253,9 @@ class RestoredChanges:
                 raise ContainerUnfitError(evidence=[f"{self._marked}: {name}: {error.strerror}"]) from error
 
     def _mark(self, name: str, value: int) -> int:
-        """Returns the time by the file system's clock, in nanoseconds."""
+        """Set one of our attributes on the container, and return the time by its file system's clock, in
+        nanoseconds.
+        """
         if self._marked is None:
             return 0
         with open_path(self._marked, self._root) as folder:
@@ -258,9 +270,9 @@ def _refuse(lines: list[str]) -> None:
 
 
 @contextmanager
-def _fetched(pour: WriteStoredFile, stream: str, amount: int) -> Iterator[BinaryIO]:
-    """A stream in a file of our memory; an empty one if `amount` is 0."""
+def _fetched(write_stored: WriteStoredFile, stream: str, amount: int) -> Iterator[BinaryIO]:
+    """Fetch a stream of the snapshot into a memfd, and yield that; it stays empty if `amount` is 0."""
     with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
         if amount:
-            pour(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
+            write_stored(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
         yield file

@@ -1,7 +1,7 @@
-"""Copying what a container has written, as of the instant of its snapshot.
+"""Copies what a container has written, as of the instant of its snapshot.
 
 Files are read while the job runs. In the pause, while criu dumps, a thread lists the areas again and reads
-only the files whose ctime has changed, and those whose ctime proves nothing: see
+only the files whose ctime has changed, and those whose ctime would not show a change: see
 :meth:`_ChangeScan._ctime_is_reliable`.
 """
 
@@ -61,7 +61,7 @@ _FIX = "keep these files on a volume or in the image, or delete them"
 
 
 class ChangesNotCarriedError(CwError):
-    """The snapshot can't carry what the container has written: {why}. The job keeps running.
+    """The snapshot can't store the files that the container has written: {why}. The job keeps running.
 
     Fix: keep these files on a volume or in the image, or delete them.
     """
@@ -72,7 +72,7 @@ class ChangesNotCarriedError(CwError):
 
 class _ReadScope(Enum):
     NOTHING = auto()
-    QUIET = auto()
+    RELIABLE = auto()
     ALL = auto()
 
 
@@ -82,14 +82,14 @@ class _EntryCopy:
     stat: os.stat_result
     content: FileContents | None = None
     cost: int = 0
-    """Bytes."""
+    """The bytes that it counts against the size limit."""
     loss: str = ""
-    """What a restore won't bring back."""
+    """Describes what a restore won't bring back of this file; empty if nothing is lost."""
 
 
 @dataclass(slots=True)
 class _PrefetchedFolder:
-    """A folder that was read ahead completely, laid out for a fast check."""
+    """A folder that was read completely before the pause, arranged so that the pause can check it quickly."""
 
     itself: _EntryCopy
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
@@ -100,7 +100,7 @@ class _PrefetchedFolder:
 
 @dataclass(slots=True)
 class _ChangeScan:
-    """One walk through all areas."""
+    """One scan through all writable areas of a container, which lists its changes and may read them."""
 
     reads: _ReadScope
     most_bytes: int
@@ -108,14 +108,14 @@ class _ChangeScan:
     """A time before the job's mappings were listed."""
     cancelled: threading.Event
     mapped: Collection[int] = ()
-    """Inodes."""
+    """The inodes of the files that the job has mapped shared and writable."""
     earlier: Mapping[str, _EntryCopy] = field(default_factory=dict)
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
     folders: Mapping[str, _PrefetchedFolder] = field(default_factory=dict)
-    """Of the earlier pass."""
+    """The folders of the earlier scan that can be reused if their ctimes have not changed."""
     linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
     devices: list[str] = field(default_factory=list)
-    restless: dict[str, int] = field(default_factory=dict)
+    read_in_pause: dict[str, int] = field(default_factory=dict)
     """The sizes of the files that must be read in the pause."""
     spent: int = 0
     names: int = 0
@@ -138,11 +138,13 @@ class _ChangeScan:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
 
     def stable_folders(self) -> dict[str, _PrefetchedFolder]:
-        """The folders in which any change will show in a ctime, and that share no file with another."""
-        quiet = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
+        """Return the folders in which any change will show in a ctime, and that share no hard link with
+        another.
+        """
+        reliable = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
         found = {
             path: _PrefetchedFolder(self.copies[path])
-            for path in quiet
+            for path in reliable
             if self.copies[path].entry.type in FOLDERS
         }
         for path in self.devices:
@@ -150,7 +152,7 @@ class _ChangeScan:
         for path, copy in self.copies.items():
             (parent, _, name), kind = path.rpartition("/"), copy.entry.type
             shared = stat.S_ISREG(copy.stat.st_mode) and copy.stat.st_nlink > 1
-            if shared or path not in quiet or path in self.restless:
+            if shared or path not in reliable or path in self.read_in_pause:
                 found.pop(parent, None)
             elif folder := found.get(parent):
                 folder.copies[path] = copy
@@ -162,8 +164,10 @@ class _ChangeScan:
         return found
 
     def _reuse_folder(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
-        """Take over an unchanged folder at once. Its own ctime vouches for its names, also on an overlay,
-        where it is the upper folder's."""
+        """Reuse the earlier scan's result for an unchanged folder, and return its subfolders; None if it has
+        changed. The folder's own ctime shows whether names came or went, also on an overlay, where it is the
+        upper folder's.
+        """
         if (folder := self.folders.get(path)) is None:
             return None
         then, now = folder.itself, self.copies[path]
@@ -224,7 +228,7 @@ class _ChangeScan:
         now = os.fstat(fd)
         match stat.S_IFMT(now.st_mode):
             case stat.S_IFREG:
-                return self._copy_file(path, fd, now, quiet=not in_memory and self._ctime_is_reliable(now))
+                return self._copy_file(path, fd, now, reliable=not in_memory and self._ctime_is_reliable(now))
             case stat.S_IFLNK:
                 self._charge(now.st_size)
                 return _EntryCopy(
@@ -237,25 +241,25 @@ class _ChangeScan:
         return None  # criu binds the job's sockets itself
 
     def _ctime_is_reliable(self, now: os.stat_result) -> bool:
-        """Whether any change to a file on a disk will show in its ctime.
+        """Return whether any change to a file on a disk will show in its ctime.
 
         Only the first store to a mapped page sets it (mm/filemap.c, filemap_page_mkwrite): either we know the
         mapping, or that store came after `begun_ns`. On a tmpfs, no store need set it.
         """
         return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
 
-    def _copy_file(self, path: str, fd: int, now: os.stat_result, *, quiet: bool) -> _EntryCopy:
+    def _copy_file(self, path: str, fd: int, now: os.stat_result, *, reliable: bool) -> _EntryCopy:
         file, before = Path(f"/proc/self/fd/{fd}"), self.spent
         copy = _EntryCopy(_entry(path, ChangeType.FILE, now), now, loss=_loss(file, now))
-        if self.reads is _ReadScope.ALL or (quiet and self.reads is _ReadScope.QUIET):
+        if self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE):
             copy.content = FileContents.read(file, now.st_size, spend=self._charge)
             if _version(os.fstat(fd)) != _version(now):
                 copy.loss = "a process outside the job changed it while it was copied"
         else:
             self._charge(min(now.st_size, 512 * now.st_blocks))
         copy.cost = self.spent - before
-        if not quiet:
-            self.restless[path] = copy.cost
+        if not reliable:
+            self.read_in_pause[path] = copy.cost
         if now.st_nlink > 1:
             self.linked[now.st_dev, now.st_ino] = copy
         return copy
@@ -292,7 +296,7 @@ def _loss(file: Path, now: os.stat_result) -> str:
 
 
 def _largest_folder(weights: Mapping[str, int]) -> str:
-    """The deepest folder or file that has more than half of the weight."""
+    """Return the deepest folder or file that holds more than half of the total weight."""
     left, half = sum(weights.values()), sum(weights.values()) / 2
     # Any such folder contains the median.
     path = next((path for path in sorted(weights) if (left := left - weights[path]) <= half), "")
@@ -303,7 +307,9 @@ def _largest_folder(weights: Mapping[str, int]) -> str:
 
 
 class TakenChanges:
-    """Make it before the job's mappings are listed, and call the methods in the order they are defined."""
+    """Copies a container's changed files during one take. Create it before the job's mappings are listed, and
+    call the methods in the order they are defined.
+    """
 
     def __init__(self, root: ContainerRoot) -> None:
         self._root = root
@@ -314,8 +320,8 @@ class TakenChanges:
         self._cancelled = threading.Event()
         self._last = self._new_scan(_ReadScope.ALL)
         self._thread = ThreadPoolExecutor(1, "changes")
-        self._catching_up: Future[None] | None = None
-        self._told: list[Finding] = []
+        self._final_scan: Future[None] | None = None
+        self._reported: list[Finding] = []
         self._data_bytes = 0
 
     def _new_scan(self, reads: _ReadScope, mapped: Collection[int] = ()) -> _ChangeScan:
@@ -325,31 +331,30 @@ class TakenChanges:
         as_its_user(self._root, lambda: one.run(self._root, self._areas))
 
     def preflight(self) -> list[Finding]:
-        """What can't be carried, or only at a cost. No file is read."""
-        what = (
-            "closed files in an emptyDir, or in a root folder that is no runtime's overlay, are not carried"
-        )
+        """Return findings about files that can't be stored, or that lengthen the pause. No file is read."""
+        what = "closed files in an emptyDir, or in a root folder that is no runtime's overlay, are not stored"
         fix = "if the job needs them, the new container must have them before the restore"
         found = [
             Finding("container-files-left", Severity.WARNING, what, p, fix) for p in self._areas.left_out
         ]
         try:
-            self._run(survey := self._new_scan(_ReadScope.NOTHING))
+            self._run(scan := self._new_scan(_ReadScope.NOTHING))
         except ChangesNotCarriedError as error:
-            what = "the snapshot can't carry what the container has written"
+            what = "the snapshot can't store the files that the container has written"
             return [
                 *found,
                 Finding("container-files", Severity.REFUSAL, what, str(error.fields["why"]), _FIX),
             ]
-        if (slow := sum(survey.restless.values())) > _SLOW_BYTES:
+        if (slow := sum(scan.read_in_pause.values())) > _SLOW_BYTES:
             what = "the container's files that are in memory, or being written, are copied in the pause"
-            evidence = f"{slow >> 20} MiB, most in {_largest_folder(survey.restless)}"
+            evidence = f"{slow >> 20} MiB, most in {_largest_folder(scan.read_in_pause)}"
             found.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))
-        self._told = survey.losses()
-        return found + self._told
+        self._reported = scan.losses()
+        return found + self._reported
 
     def prefetch(self, mapped: Iterable[str]) -> None:
-        """While the job runs. Raises :class:`ChangesNotCarriedError`.
+        """Read, while the job runs, the files whose ctime would show a later change. Raises
+        :class:`ChangesNotCarriedError`.
 
         :param mapped: the files that the job can change without a trace in their ctime.
         """
@@ -357,16 +362,18 @@ class TakenChanges:
         for path in mapped:
             with suppress(OSError):
                 inodes.add(stat_path(path, self._root).st_ino)
-        self._run(ahead := self._new_scan(_ReadScope.QUIET, inodes))
-        self._last.earlier, self._last.folders = ahead.copies, ahead.stable_folders()
+        self._run(early := self._new_scan(_ReadScope.RELIABLE, inodes))
+        self._last.earlier, self._last.folders = early.copies, early.stable_folders()
 
     def start_final_scan(self) -> Future[None]:
-        """As soon as the job has stopped; returns at once."""
-        self._catching_up = self._catching_up or self._thread.submit(self._run, self._last)
-        return self._catching_up
+        """Start the final scan in a thread, and return at once. Call it as soon as the job has stopped."""
+        self._final_scan = self._final_scan or self._thread.submit(self._run, self._last)
+        return self._final_scan
 
     def wait(self, left: Callable[[], timedelta]) -> None:
-        """Before the job resumes. Raises `PauseSpentError` or :class:`ChangesNotCarriedError`."""
+        """Wait for the final scan, which must end before the job resumes. Raises `PauseSpentError` or
+        :class:`ChangesNotCarriedError`.
+        """
         try:
             self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
         except TimeoutError:
@@ -376,11 +383,11 @@ class TakenChanges:
         return path in self._last.copies
 
     def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
-        """The record of a file that is among the changes, with its facts at the stop."""
+        """Return the record of a changed file, completed with its stat(2) from the pause."""
         return with_stat(record, self._last.copies[record.path].stat)
 
     def streams(self, held: Collection[str] = ()) -> dict[str, FileContents]:
-        """After the pause: the bytes to store, by stream name.
+        """Return the streams to store, by name. Call it after the pause.
 
         :param held: the changed files that the job has open or mapped.
         """
@@ -395,11 +402,13 @@ class TakenChanges:
         return streams
 
     def findings(self) -> list[Finding]:
-        """Losses that :meth:`preflight` has not reported."""
-        return [finding for finding in self._last.losses() if finding not in self._told]
+        """Return warnings about files that won't be restored exactly, unless :meth:`preflight` has reported
+        them.
+        """
+        return [finding for finding in self._last.losses() if finding not in self._reported]
 
     def metadata(self, held: Iterable[str]) -> dict[str, Any]:
-        """The summary for the tree's metadata.
+        """Return the summary of the changes, to be added to the tree's metadata.
 
         :param held: the changed files that the job has open or mapped.
         """

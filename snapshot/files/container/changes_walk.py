@@ -1,7 +1,8 @@
-"""Listing what a container has written.
+"""Lists what a container has written.
 
-An overlay's upper folder only says which names to look at (Documentation/filesystems/overlayfs.rst). Facts
-and bytes come from the container's own view, so whiteouts and metadata-only copies need no decoding.
+An overlay's upper folder only says which names to look at (Documentation/filesystems/overlayfs.rst).
+Attributes and contents come from the container's own view, so whiteouts and metadata-only copies need no
+decoding.
 """
 
 from __future__ import annotations
@@ -20,18 +21,22 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY
 VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
-"""The name was deleted, or has become a link or a mount point, since it was listed."""
+"""The errors which mean that a name was deleted, or has become a link or a mount point, since it
+was listed.
+"""
 FolderShortcut = Callable[[str, int, str], list[tuple[str, bool]] | None]
-"""Called with a folder's path, its area's descriptor and its path from there. To have the folder's names
-skipped, it returns the paths of its subfolders and whether they are opaque."""
+"""A callback that lets :func:`walk` skip a folder. It gets the folder's path, its area's descriptor and its
+path relative to that. It returns None to have the folder listed, or else the paths of its subfolders and
+whether each is opaque.
+"""
 
 
 class WalkedEntry(NamedTuple):
-    """A name in an area."""
+    """A file, folder or deletion that :func:`walk` found in one of a container's writable areas."""
 
     path: str
     stat: os.stat_result
-    """Of the whiteout, if it is deleted."""
+    """The result of lstat(2); for a deleted name, that of the overlay's whiteout."""
     folder: int
     """A descriptor of its folder, valid until the walk continues."""
     name: str
@@ -41,7 +46,9 @@ class WalkedEntry(NamedTuple):
 
 @contextmanager
 def opened_beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
-    """A descriptor from :func:`open_beneath`. Leading slashes are ignored."""
+    """Open a path below `folder` with :func:`open_beneath`, and yield the descriptor. Leading slashes are
+    ignored.
+    """
     fd = open_beneath(folder, path.lstrip("/") or ".", flags)
     try:
         yield fd
@@ -50,7 +57,9 @@ def opened_beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[i
 
 
 def root_identity(root: ContainerRoot) -> str:
-    """Tells a container's root folder from that of any other; empty where that is not possible."""
+    """Return a text that distinguishes a container's root folder from any other's; "" where that is not
+    possible.
+    """
     with open_path("/", root) as top:
         return f"{top.stat.st_ino}:{made}" if root.upper and (made := birth_time(top)) else ""
 
@@ -58,7 +67,9 @@ def root_identity(root: ContainerRoot) -> str:
 def walk(
     root: ContainerRoot, areas: WritableAreas, area: str, known: FolderShortcut = lambda *_: None
 ) -> Iterator[WalkedEntry]:
-    """Every name that the container has touched in an area, folders before their contents."""
+    """Yield every path that the container has created, changed or deleted in an area, folders before their
+    contents.
+    """
     with ExitStack() as opened:
         top, upper = opened.enter_context(open_path(area, root)).fd, None
         if area == "/" and root.upper is not None:
@@ -101,7 +112,7 @@ def _list(parent: str, folder: int, names: int, areas: WritableAreas) -> Iterato
 
 
 def _hides_the_image(upper: int, name: str) -> bool:
-    """Whether a folder replaced one of the image's, or is one of them under a new name."""
+    """Return whether a folder replaced one of the image's, or is one of them under a new name."""
     path = f"/proc/self/fd/{upper}/{name}"
     with suppress(FileNotFoundError):
         marks = os.listxattr(path, follow_symlinks=False)

@@ -1,5 +1,7 @@
-"""Writing entries through a container's own view of its files. Its processes may rename things meanwhile, so
-no step follows a link, enters another mount, or opens a file that was there before."""
+"""Writes a snapshot's changes into a container, through the container's own view of its files. Its processes
+may rename things meanwhile, so no step follows a link, enters another mount, or opens a file that was there
+before.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from cw_snapshot.snapshot.files.container.changes_walk import opened_beneath
 
 
 class ChangeWriter:
-    """Changes names in the areas of a container.
+    """Creates, renames and removes files in the writable areas of a container.
 
     :param tops: a descriptor of each area.
     """
@@ -25,15 +27,17 @@ class ChangeWriter:
         self._areas = areas
         self._tops = tops
         self.added: list[str] = []
-        """The names that were free before."""
+        """The paths that did not exist before we wrote them."""
         self.found: set[str] = set()
         """The folders that were there already, with the right owner and mode."""
         self.inodes: dict[str, int] = {}
-        """Of the files that were made."""
+        """The inode number of each file that we created, by path."""
 
     @contextmanager
     def _parent(self, path: str) -> Iterator[tuple[int, str]]:
-        """A descriptor of a path's folder, and its last name. Errors name the whole path."""
+        """Yield a descriptor of a path's folder, and the path's last component. Errors name the
+        whole path.
+        """
         parent, _, name = path.rpartition("/")
         area = innermost(parent, self._areas.points)
         try:
@@ -48,7 +52,7 @@ class ChangeWriter:
             os.rename(name, new_name, src_dir_fd=folder, dst_dir_fd=folder)
 
     def write(self, entries: Mapping[str, ChangeEntry], data: int, own: Collection[str]) -> None:
-        """Make the entries.
+        """Apply the entries to the container's files.
 
         :param data: a descriptor of their bytes.
         :param own: the paths that this container has written itself; an opaque folder keeps them.

@@ -1,4 +1,6 @@
-"""Telling a job's changes to its container from those of the runtime's hooks. Pure."""
+"""Distinguishes the files that a runtime's hooks wrote into a container from those that the job wrote. No
+I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,8 @@ _HOOKS_NS = 60 * 10**9
 
 
 def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) -> set[str]:
-    """The paths that a snapshot leaves out, and that a restore ignores in older snapshots.
+    """Return the paths that the runtime's hooks wrote. A take leaves them out, and a restore ignores them in
+    older snapshots.
 
     :param held: the files that the job has open or mapped. They must come back whoever wrote them.
     """

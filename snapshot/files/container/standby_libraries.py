@@ -1,6 +1,6 @@
-"""Our libraries that a container's job has loaded from the standby folder, in a take and in a restore.
+"""Stores and restores our own libraries that a containerized job has loaded from the standby folder.
 
-A snapshot carries each such build whole, because the job may load the rest of it later.
+A snapshot stores each such build whole, because the job may load the rest of it later.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.runtimes import lookup
 
 KEY = "libraries"
-"""Of the list of :class:`StoredBuild` in a tree's metadata."""
+"""The key of the list of :class:`StoredBuild` in a tree's metadata."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredBuild:
-    """One folder of libraries in a snapshot."""
+    """One build of our libraries that is stored in a snapshot."""
 
     folder: str
     """Where the job had them: a build's folder, or for jobs of earlier releases the standby folder itself."""
     name: str
     sizes: dict[str, int]
-    """By file name."""
+    """The size of each library in bytes, by file name."""
 
     def stream(self, file: str) -> str:
         return f"{KEY}/{self.name}/{file}"
@@ -57,13 +57,13 @@ def _standby_folder(folder: str) -> str:
 
 
 def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str, str]]:
-    """Each with its folder and name."""
+    """Return the records of our own libraries, each with its folder and file name."""
     split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
     return [(record, folder, name) for record, folder, name in split if name in LIBRARIES]
 
 
 def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
-    """Raises :class:`ChangesUnreadableError`."""
+    """Read and validate the list of builds in a tree's metadata. Raises :class:`ChangesUnreadableError`."""
 
     def parse(one: object) -> StoredBuild:
         match one:
@@ -83,7 +83,9 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
 def take(
     records: Iterable[FileRecord], root: ContainerRoot
 ) -> tuple[dict[str, Any], dict[str, FileContents]]:
-    """After the pause: additions to the tree's metadata, and their streams."""
+    """Read the builds that the job uses, after the pause. Returns additions to the tree's metadata, and the
+    streams to store.
+    """
     builds, streams = [], dict[str, FileContents]()
     folders = {folder for _, folder, _ in _own_libraries(records)}
     for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
@@ -108,7 +110,8 @@ def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
 
 
 class RestoredStandbyLibraries:
-    """Finds a job's libraries in the standby folder of its new node. Making one changes nothing.
+    """Finds a job's builds of our libraries in the standby folder of its new node. The constructor changes
+    nothing.
 
     :param registry: as for :meth:`LibraryBuilds.publish`.
     """
@@ -123,9 +126,9 @@ class RestoredStandbyLibraries:
         self._root = root
         self._needed: dict[str, tuple[StoredBuild, LibraryBuilds]] = {}
         self.moved: dict[str, str] = {}
-        """New paths by the old ones."""
+        """The path that each library has on this node, by its path in the snapshot."""
         self.supplied: set[int] = set()
-        """The ids of the files that :meth:`supply` vouches for."""
+        """The ids of the files that :meth:`supply` provides, so that they need no other check."""
         carried = {build.folder: build for build in stored_builds(metadata)}
         for record, folder, name in _own_libraries(records):
             top = _standby_folder(folder)
@@ -140,8 +143,8 @@ class RestoredStandbyLibraries:
                 # other may be a stranger's, with a forged build-id.
                 self.moved[record.path] = f"{top}/{BUILDS}/{builds.current}/{name}"
 
-    def supply(self, pour: WriteStoredFile) -> dict[int, ImageEdit]:
-        """Add the builds that the node lacks, and keep all while the container lives.
+    def supply(self, write_stored: WriteStoredFile) -> dict[int, ImageEdit]:
+        """Add the builds that the node lacks, and claim all of the job's builds for the container's lifetime.
 
         :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
         """
@@ -149,7 +152,9 @@ class RestoredStandbyLibraries:
         owner = container.owner if self._needed and (container := lookup.of_pid(pid)) else "nobody"
         for build, builds in self._needed.values():
             if not builds.claim(build.name, pid, owner):
-                files = {name: _fetch(pour, build.stream(name), size) for name, size in build.sizes.items()}
+                files = {
+                    name: _fetch(write_stored, build.stream(name), size) for name, size in build.sizes.items()
+                }
                 if not builds.claim(build.name, pid, owner, files):
                     raise ChangesUnreadableError(why=f"its libraries are not those of build {build.name}")
         return dict.fromkeys(self.supplied, ImageEdit(any_size=True))  # a copy may have had another mode
@@ -162,12 +167,12 @@ def _leads_to_current(path: str, root: ContainerRoot) -> bool:
     return False
 
 
-def _fetch(pour: WriteStoredFile, stream: str, size: int) -> bytes:
-    """A stream that is longer than `size` comes back empty, and is never read."""
+def _fetch(write_stored: WriteStoredFile, stream: str, size: int) -> bytes:
+    """Read a stream of the snapshot. One that is longer than `size` is never read, and comes back empty."""
     with os.fdopen(os.memfd_create("cw-library", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "rb") as file:
         os.ftruncate(file.fileno(), size)
         fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
         with suppress(PermissionError):
-            pour(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
+            write_stored(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
             return file.read()
     return b""

@@ -1,4 +1,6 @@
-"""Inspecting a job's files before a restore, and deciding about each. Nothing is changed."""
+"""Compares a job's files with the snapshot's records before a restore, and decides about each. Nothing is
+changed.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ class FilesDifferError(CwError):
 
 
 def inspect_file(record: FileRecord, root: Root = ROOT) -> CurrentFile:
-    """A file of the job as it is found now.
+    """Inspect the file that is now at a record's path.
 
     :param root: our path to the job's file system root.
     """
@@ -80,7 +82,7 @@ def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
 
 
 def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
-    """Why root must not give the job this file instead of the recorded one; empty if it may."""
+    """Return why root must not give the job this file in place of the recorded one, or "" if it may."""
     if not record.ino:
         return ""  # the take could not inspect it
     if not record.writable and now.st_uid == 0 and now.st_mode & stat.S_IROTH:
@@ -94,7 +96,9 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
 
 
 def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
-    """Whether a regular file begins with the bytes of a record; None where that is unknown."""
+    """Return whether a regular file still begins with the bytes that it had at the snapshot; None if that is
+    unknown.
+    """
     now = file.stat
     if not record.digest or now.st_size < record.size:
         return None
@@ -107,8 +111,9 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
 
 
 def _digest_may_be_late(record: FileRecord, now: os.stat_result) -> bool:
-    """Whether the digest may be of bytes that the job wrote after the stop. Older versions hashed a draft
-    whatever its time, and believed times of whole seconds."""
+    """Return whether the digest may cover bytes that the job wrote after the snapshot. Older versions hashed
+    a file with a temporary name whatever its mtime, and trusted mtimes of whole seconds.
+    """
     if record.carried or record.settled or not record.in_place:
         return False
     return bool(temporary_kind(record)) or (now.st_size > record.size and not record.mtime_ns % SECOND)
@@ -124,7 +129,7 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
 
 
 def folder_gone(path: str, root: Root) -> bool:
-    """Whether a file's folder is missing, and was not a temporary one."""
+    """Return whether a file's folder is missing, and was not a temporary one."""
     nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
     return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
 
@@ -138,7 +143,7 @@ def _exists(path: Path, root: Root) -> bool:
 
 
 def outputs_of(stdio: Mapping[str, str]) -> set[str]:
-    """Where stdout and stderr go, from the link texts of descriptors 0, 1 and 2."""
+    """Return the targets of stdout and stderr, given the link texts of descriptors 0, 1 and 2."""
     return {target for fd, target in stdio.items() if fd != "0"}
 
 
@@ -152,7 +157,8 @@ def decide_all(
     root: Root = ROOT,
     locked: Collection[str] | None = None,
 ) -> list[FileDecision]:
-    """Decide about every file. All records of a file share its fate; the leading one comes first.
+    """Decide what to do with every file. All records of a file get the same decision; the primary record
+    comes first.
 
     :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
     :param own_log: path of the log that `run` gave the job.
@@ -170,18 +176,18 @@ def decide_all(
     def under(choice: FilePolicy) -> list[FileDecision]:
         return [_decide_one(first, now, choice, kind, redirect_to, root) for first, now, kind in seen]
 
-    leads = under(policy)
-    if any(decision.act is FileAction.REFUSE for decision in leads):
-        leads = with_suggestions(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
+    decisions = under(policy)
+    if any(decision.act is FileAction.REFUSE for decision in decisions):
+        decisions = with_suggestions(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
     return [
         one
-        for decision, group in zip(leads, groups.values(), strict=True)
+        for decision, group in zip(decisions, groups.values(), strict=True)
         for one in (decision, *(replace(decision, record=r) for r in group if r.id != decision.record.id))
     ]
 
 
 def _with_other_users(path: str, now: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
-    """Add what other users of a database have done to it."""
+    """Add to a database file's state whether other processes use the database, or have opened it since."""
     if kind is FileKind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
         return replace(now, in_use=locked_files.is_locked(path, root))
     replaced = kind is FileKind.DATABASE and not now.exists and databases.is_manifest(path)
@@ -227,7 +233,7 @@ def _in_container(decision: FileDecision, now: CurrentFile) -> FileDecision:
 
 
 def _why_unavailable(target: Path, root: Root) -> str:
-    """Why no file can be made there; else empty."""
+    """Return why no file can be created at `target`, or ""."""
     try:
         stat_path(target, root)
     except FileNotFoundError:
@@ -238,7 +244,9 @@ def _why_unavailable(target: Path, root: Root) -> str:
 
 
 def redirected_path(record: FileRecord, folder: Path) -> Path:
-    """Where the copy of a file goes. A name can be put into the images only as UTF-8."""
+    """Return the path of a file's copy under `--files redirect`. Bytes that are not UTF-8 are escaped,
+    because criu's images can't be given those.
+    """
     return folder / os.fsencode(record.path.lstrip("/")).decode(errors="backslashreplace")
 
 

@@ -1,4 +1,4 @@
-"""Applying the decisions about a job's files, and adapting criu's images to them.
+"""Applies the decisions about a job's files, and adapts criu's images to them.
 
 The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
 name last: a killed restore never replaces a whole file with a partial one.
@@ -30,9 +30,9 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, exists, open_path, stat_path
 
 WriteStoredFile = Callable[[FileRecord, int], None]
-"""Writes the bytes of a carried file from the snapshot to the descriptor of a new file."""
+"""Writes the contents of a file that is stored in the snapshot to the descriptor of a new file."""
 _LONGEST_STEM = 200
-"""Bytes; leaves room for a suffix within NAME_MAX."""
+"""The most bytes of a name that are kept before a suffix is added, so that both fit into NAME_MAX."""
 _Fill = Callable[[int], None]
 
 
@@ -56,7 +56,7 @@ def apply(
     own: Path | None = None,
     root: Root = ROOT,
 ) -> dict[int, ImageEdit]:
-    """Bring the files into the state that was decided.
+    """Create, truncate, rewrite or redirect each file as was decided.
 
     :param tag: goes into the names of the backups saved next to a file.
     :param own: the incarnation's folder, which gets the snapshot's cw-ranks and libraries of ours.
@@ -90,7 +90,9 @@ def apply(
 
 
 def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
-    """A job may map two builds of a library: its snapshot's, and the installed one in newer processes."""
+    """Return an unused path for the snapshot's copy of one of our binaries. A job may map two builds of a
+    library: its snapshot's, and the installed one in newer processes.
+    """
     usual = own / "native" / name
     return own / str(len(taken)) / "native" / name if usual in taken else usual
 
@@ -118,13 +120,13 @@ def _apply_one(
             with _hold_regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
                 create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
-                with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as cut:
-                    cut.truncate(record.size)
+                with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as opened:
+                    opened.truncate(record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
         case FileAction.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
             saved = path.with_name(backup_name(path, tag, root))
-            _create_as_it_was(root, path, record, fill, aside=saved.name)
+            _create_as_it_was(root, path, record, fill, backup=saved.name)
             yield f"rewrote {path}, its former content is in {saved}"
         case FileAction.REDIRECT:
             create(root, path, record, fill)
@@ -134,7 +136,7 @@ def _apply_one(
 
 
 def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
-    """The name that a file would get if :func:`apply` rewrote it now."""
+    """Return the name under which :func:`apply` would save the present file if it rewrote the file now."""
     return _unused_path(Path(path), f".cw-{tag}", root).name
 
 
@@ -150,7 +152,7 @@ def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
 
 @contextmanager
 def _hold_regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[PathHandle]:
-    """Hold a file of the record's owner; with `inode`, exactly the one that the decision covers."""
+    """Yield an O_PATH handle of a regular file, after checking its owner and, if given, its `inode`."""
     with open_path(path, root) as file:
         now = file.stat
         if not stat.S_ISREG(now.st_mode) or why_wrong_owner(record, now) or inode not in (0, now.st_ino):
@@ -171,9 +173,9 @@ def _copy(file: PathHandle, start: int, end: int, target: int) -> None:
             start += count
 
 
-def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
     try:
-        create(root, path, record, fill, aside)
+        create(root, path, record, fill, backup)
     except FileExistsError:
         with _hold_regular(
             root, str(path), record
@@ -182,15 +184,15 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, a
                 raise
 
 
-def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str = "") -> None:
+def create(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
     """Make a file with the owner, mode and time of a record.
 
-    :param aside: the name for the file that is there now; without one, FileExistsError.
+    :param backup: the name to which an existing file is renamed; without one, FileExistsError is raised.
     """
     with open_path(path.parent, root, make=0o755) as folder:
-        draft, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
+        staged, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
         try:
-            fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            fd = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:
                 fill(fd)
                 set_owner_and_mode(fd, record.uid, record.gid, stat.S_IMODE(record.mode))
@@ -198,18 +200,18 @@ def create(root: Root, path: Path, record: FileRecord, fill: _Fill, aside: str =
                     os.utime(fd, ns=(record.mtime_ns, record.mtime_ns))
             finally:
                 os.close(fd)
-            if aside and not os.path.lexists(folder.path / aside):  # else another tree has saved it
+            if backup and not os.path.lexists(folder.path / backup):  # else another tree has saved it
                 with suppress(FileNotFoundError):
-                    final.rename(folder.path / aside)
+                    final.rename(folder.path / backup)
             # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
             if os.path.lexists(final):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-            draft.rename(final)
+            staged.rename(final)
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), str(path)) from error
         finally:
             with suppress(OSError):
-                draft.unlink()
+                staged.unlink()
 
 
 def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:

@@ -1,7 +1,7 @@
-"""Before a restore, recreating the places that criu needs and that vanished with the job.
+"""Recreates, before a restore, the folders and FIFOs that criu needs and that vanished with the job.
 
-We recreate only what the job evidently created itself, and only in volatile locations
-(:data:`.records.VOLATILE`). If anything else is missing, the restore is refused before a task exists.
+We recreate only what the job evidently created itself, and only in /tmp, /run and /dev/shm. If anything else
+is missing, the restore is refused before a task exists.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, re
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
 
 _SUN_PATH = 108
-"""unix(7)."""
+"""The size of a unix socket's path buffer (unix(7))."""
 _KINDS = {
     PathKind.FOLDER: (stat.S_ISDIR, "directory"),
     PathKind.ABOVE: (stat.S_ISDIR, "directory"),
@@ -33,7 +33,7 @@ _KINDS = {
 
 
 def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tuple[FileAction, str]:
-    """What to do about a place, and why.
+    """Decide what to do about a required path. Returns the action and the reason.
 
     :param mode: the mode of what is there now; None if nothing is.
     :param busy: somebody listens there.
@@ -57,9 +57,10 @@ def _lost_entries_text(place: RequiredPath) -> str:
 
 
 def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0) -> list[FileDecision]:
-    """Decide about every place; nothing is changed.
+    """Decide what to do about each required path. Nothing is changed.
 
-    :param owner: the job's. An earlier restore may have made another user's place in that name.
+    :param owner: the uid of the job's owner. An earlier restore may have recreated another user's path with
+        that uid.
     """
     listeners = unix_listeners(pid_inside(root))
     decisions = []
@@ -81,16 +82,16 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
 
 
 def _as_file(place: RequiredPath) -> FileRecord:
-    """Places are reported and refused together with the files."""
+    """Wrap a required path in a file record, so that it is reported and refused together with the files."""
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
 
 
 def create_missing(
     places: Sequence[RequiredPath], decisions: Sequence[FileDecision], notes: list[str], root: Root = ROOT
 ) -> None:
-    """Create the places as decided, with their owner and mode.
+    """Create the missing folders and FIFOs as decided, with their owner and mode.
 
-    :param notes: receives a line for each place immediately, because the next one may fail.
+    :param notes: receives a line for each path immediately, because the next one may fail.
     """
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
@@ -116,7 +117,7 @@ def clear_modes(folder: Path) -> None:
 
 
 def resolve_socket_names(folder: Path, root: Root) -> None:
-    """Take links such as /var/run out of the names of unix sockets, for a criu that follows none.
+    """Resolve symbolic links such as /var/run in the paths of unix sockets, for a criu that may follow none.
 
     :param folder: criu's images.
     """

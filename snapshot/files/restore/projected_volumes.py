@@ -1,4 +1,5 @@
-"""Files of Kubernetes' ConfigMap, Secret and projected volumes, such as a script that a shell holds open.
+"""Finds the new paths of files in Kubernetes' ConfigMap, Secret and projected volumes, such as a script that
+a shell holds open.
 
 The kubelet keeps them in a folder named after the time it wrote them, behind the link `..data`
 (pkg/volume/util/atomic_writer.go). The kernel reports the real path, which differs in every pod.
@@ -22,7 +23,7 @@ _PATH = re.compile(rf"(.*?)/{_DATED}(/.*|)", re.ASCII)
 
 
 def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
-    """Where this container has those of `paths` that lie in such a folder."""
+    """Map each of `paths` that lies in one of the kubelet's dated folders to its path in this container."""
     found = {}
     for path in paths:
         if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only

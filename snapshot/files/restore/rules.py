@@ -1,10 +1,10 @@
-"""What a restore does with each file of the job: pure decisions.
+"""Decides what a restore does with each file of the job. No I/O.
 
 A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
 chose what to do. Four exceptions: a file opened for appending keeps its later lines, a missing file is
 recreated if its bytes are available, a log may start over, and a lock table that nobody uses is put back. No
 choice lets a job continue on a database or a half-written file that does not fit its memory.
-:mod:`.choices` adds to a refusal the choices that would work.
+:mod:`.suggestions` adds to a refusal the choices that would work.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class FilePolicy(Enum):
 
 
 class FileAction(Enum):
-    """What is done to a file and to its entry in the images."""
+    """What a restore does to a file and to its entry in criu's images."""
 
     USE = "use"
     APPEND = "append"
-    """Used as it is, whatever its size."""
+    """The file is used as it is, whatever its size."""
     CREATE = "create"
     """Recreated from the bytes in the snapshot, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
@@ -59,13 +59,13 @@ class FileAction(Enum):
     REFUSE = "refuse"
 
 
-_TEMPORARY_KINDS = (FileKind.DRAFT, FileKind.IN_DRAFT_FOLDER)
+_TEMPORARY_KINDS = (FileKind.TEMPORARY, FileKind.IN_TEMPORARY_FOLDER)
 _OTHER_FOLDER = "the files that the job had closed in its folder may be gone too: restore another snapshot"
 
 
 @dataclass(frozen=True, slots=True)
 class CurrentFile:
-    """A file as it is found at restore."""
+    """The state in which a restore finds one of the job's files."""
 
     exists: bool
     size: int = 0
@@ -82,7 +82,7 @@ class CurrentFile:
     folder_newer: bool = False
     """Its folder was made after the snapshot's file was last written, so it is another folder."""
     obstacle: str = ""
-    """Why it must not, or can't, be opened."""
+    """Why the file can't or must not be opened; empty if it may be."""
     inode: int = 0
     hdf5: bool = False
     in_use: bool = False
@@ -90,7 +90,7 @@ class CurrentFile:
 
     @property
     def other_kind(self) -> str:
-        """What is there instead of a regular file; else empty."""
+        """What is at the path instead of a regular file, such as "a directory"; else empty."""
         if not self.exists or stat.S_ISREG(self.mode):
             return ""
         return _KINDS.get(stat.S_IFMT(self.mode), "something that is not a file")
@@ -98,13 +98,13 @@ class CurrentFile:
 
 @dataclass(frozen=True, slots=True)
 class FileDecision:
-    """What happens to one file and why."""
+    """What a restore will do with one file, and why."""
 
     record: FileRecord
     act: FileAction
     why: str = ""
     unproven: bool = False
-    """The bytes before the snapshot's end could not be compared."""
+    """Whether the bytes that the file had at the snapshot could not be compared with its present ones."""
     source: str = ""
     """The file whose first bytes it is created from, if the snapshot has no copy."""
     inode: int = 0
@@ -112,7 +112,7 @@ class FileDecision:
 
     @property
     def creates(self) -> bool:
-        """Whether root makes a file with the record's owner and mode."""
+        """Whether the restore creates a file with the record's owner and mode."""
         new = (FileAction.CREATE, FileAction.CREATE_EMPTY, FileAction.REWRITE, FileAction.REDIRECT)
         return self.act in new or (self.act is FileAction.KEEP and not self.inode)
 
@@ -125,7 +125,7 @@ class FileDecision:
 def decide(
     record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind = FileKind.PLAIN
 ) -> FileDecision:
-    """Decide about one file by its leading record."""
+    """Decide what to do with one file, given its primary record and its present state."""
     if now.obstacle or now.other_kind:
         return FileDecision(record, FileAction.REFUSE, now.obstacle or f"it is {now.other_kind} now")
     if kind is FileKind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
@@ -147,14 +147,16 @@ def decide(
 
 
 def _mode_difference(record: FileRecord, now: CurrentFile) -> str:
-    """criu checks the mode of every file."""
+    """Describe how the file's permissions have changed, or return "". criu checks the mode of every file."""
     if record.mode & _PERMISSIONS == now.mode & _PERMISSIONS:
         return ""
     return f"its mode is {now.mode & _PERMISSIONS:o}, it was {record.mode & _PERMISSIONS:o}"
 
 
 def _difference(record: FileRecord, now: CurrentFile) -> str:
-    """How a file differs from the one in the snapshot; empty if it can stand in for it."""
+    """Describe how a file differs from the one at the snapshot, or return "" if the job can use it
+    as it is.
+    """
     if why := _mode_difference(record, now):
         return why
     if now.size > record.size:
@@ -201,11 +203,11 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
     other_folder = now.folder_newer and not (
         kind is FileKind.LOG or record.append or is_volatile(record.path)
     )
-    if kind is FileKind.IN_DRAFT_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
+    if kind is FileKind.IN_TEMPORARY_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
         return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:
         return FileDecision(record, FileAction.CREATE, "it is gone")
-    if now.renamed_to and kind in (FileKind.PLAIN, FileKind.DRAFT):
+    if now.renamed_to and kind in (FileKind.PLAIN, FileKind.TEMPORARY):
         why = f"it was renamed to {now.renamed_to}, which stays as it is"
         return FileDecision(record, FileAction.CREATE, why, source=now.renamed_to)
     if policy is FilePolicy.KEEP and kind is FileKind.PLAIN and record.writable and not record.mapped:
@@ -238,7 +240,7 @@ def _decide_changed(
 
 
 def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: str) -> FileDecision:
-    if kind is FileKind.IN_DRAFT_FOLDER and (
+    if kind is FileKind.IN_TEMPORARY_FOLDER and (
         now.folder_newer or now.inode != record.ino or not now.same_prefix
     ):
         return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
@@ -258,13 +260,14 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
 def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
     lack = "the snapshot has no copy of what was overwritten"
     if now.exists and now.same_prefix is None and now.size >= record.size:
-        lack = f"the job may have overwritten some of its first {record.size} bytes, which were not carried"
+        lack = f"the job may have overwritten some of its first {record.size} bytes, which were not copied"
     return f"{lack}: restore another snapshot, and raise the setting `carry_size` for later takes"
 
 
 def _only_grew(record: FileRecord, now: CurrentFile, kind: FileKind) -> bool:
-    """Whether the file still begins with its bytes of the snapshot. Without proof, that is assumed only of
-    logs and of files that are open for nothing but writing at their end."""
+    """Return whether the file still begins with its bytes of the snapshot. Without proof, that is assumed
+    only of logs and of files that are open for nothing but writing at their end.
+    """
     if not now.exists or now.size < record.size:
         return False
     if now.same_prefix is not None:

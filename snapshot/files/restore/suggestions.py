@@ -1,4 +1,6 @@
-"""Telling the user of a refused restore which `--files` would get it through, and at what price. Pure."""
+"""Adds to a refusal which values of `--files` would let the restore succeed, and what each would
+do. No I/O.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +27,19 @@ _KEPT = {
     FileKind.LOG: "continues this log at its end",
     FileKind.IDLE_SQLITE: "continues on it as it is, and the job repeats its later transactions",
 }
-_USED_BY_NAME = (FileKind.DRAFT, FileKind.IN_DRAFT_FOLDER, FileKind.DATABASE, FileKind.IDLE_SQLITE)
-"""The job renames such a file or opens others beside it, so a copy elsewhere is of no use."""
+_USED_BY_NAME = (FileKind.TEMPORARY, FileKind.IN_TEMPORARY_FOLDER, FileKind.DATABASE, FileKind.IDLE_SQLITE)
+"""The kinds of file that `--files redirect` can't help: the job renames such a file or opens others beside
+it, so a copy elsewhere is of no use.
+"""
 
 
 def with_suggestions(
     policy: FilePolicy, outcomes: Mapping[FilePolicy, Sequence[FileDecision]], kinds: Sequence[FileKind]
 ) -> list[FileDecision]:
-    """The decisions under `policy`, in which each refusal names the choices that would work.
+    """Return the decisions under `policy`, with each refusal extended by the policies that would work.
 
-    One choice holds for all files. So it is named only if it accepts every file that any choice accepts.
+    One policy applies to all files. So a policy is suggested only if it accepts every file that any policy
+    accepts.
 
     :param outcomes: under each policy, the decision about each file, in the order of `kinds`.
     """
@@ -44,8 +49,8 @@ def with_suggestions(
     working = [p for p in _OPTIONS if accepted.get(p) == wanted]
     decisions = list(outcomes[policy])
     for at in (at for at in wanted if decisions[at].act is FileAction.REFUSE):
-        told = [f"{_OPTIONS[p]} {_effect(outcomes[p][at], kinds[at])}" for p in working]
-        decisions[at] = replace(decisions[at], why="; ".join([decisions[at].why, *told]))
+        options = [f"{_OPTIONS[p]} {_effect(outcomes[p][at], kinds[at])}" for p in working]
+        decisions[at] = replace(decisions[at], why="; ".join([decisions[at].why, *options]))
     return decisions
 
 

@@ -1,4 +1,4 @@
-"""Files that are open under a deleted name but still have another name.
+"""Handles files that are open under a deleted name but still have another name.
 
 glibc makes every named semaphore this way (sysdeps/pthread/sem_open.c): it creates sem.XXXXXX, links it to
 sem.NAME and deletes the first name, which /proc keeps showing. Programs that replace files atomically do the
@@ -7,12 +7,12 @@ same, as do package managers that link their files out of a cache.
 criu would give such a file a link of its own, which is gone when the job resumes. Our library in criu makes
 none and records which file it was for (criu_cow_c/dump_fixes/unlinked_files.c). Here the file gets the name
 that it still has in the folder of the deleted one. If it has none and the job only reads it, the snapshot
-carries its bytes like those of a deleted file.
+stores its bytes like those of a deleted file.
 
 On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
-carried too, but are copied in the pause: the job may write it.
+stored too, but are copied in the pause: the job may write it.
 
-We look the names up before the stop and list them in the file `links` next to the images, one per line:
+We look the names up before the pause and list them in the file `links` next to the images, one per line:
 
     named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
     copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of that ghost
@@ -46,16 +46,16 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 LINKS_FILE = "links"
 _DELETED = " (deleted)"
 _LINKED, _GHOST = 0, 1
-"""criu/images/remap-file-path.proto."""
+"""Two of criu's remap types (criu/images/remap-file-path.proto)."""
 _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
-"""criu/files-reg.c, is_sillyrename_name."""
+"""Matches the name that NFS gives to a deleted open file (criu/files-reg.c, is_sillyrename_name)."""
 _FIRST_COPY = 1 << 16
-"""criu counts its own ghosts from 1."""
+"""The ids of our ghost files start above this; criu counts its own from 1."""
 _MEMORY_DIVISOR = 4
 """A copy may use at most the available memory divided by this."""
 
 InodeId = tuple[int, int]
-"""Device and inode."""
+"""A file's device and inode number."""
 
 
 class NamelessFileError(CwError):
@@ -75,25 +75,27 @@ class LinkedFile:
 
     identity: InodeId
     deleted: str
-    """The name, absolute as the process sees it."""
+    """The deleted name, as an absolute path in the process's view."""
     where: str
-    """`fd 3 -> …` or `mapping …`."""
+    """How the process holds the file, for messages: `fd 3 -> …` or `mapping …`."""
     path: Path
     """A path by which we can open it."""
     size: int
     mtime_ns: int
     written: bool
-    """The process can change it."""
+    """Whether the process can change the file."""
     read: bool
-    """It has a descriptor, by which it would see others change it."""
+    """The process has a descriptor of the file, through which it would see others' changes."""
 
 
 def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
-    """Find a living process's linked files, each one once."""
+    """Return the files that a running process holds by a deleted name and that have another name, each one
+    once.
+    """
     base = PROC / str(pid)
     found: dict[InodeId, LinkedFile] = {}
 
-    def look(name: str, where: str, path: Path, written: bool, read: bool) -> None:
+    def add(name: str, where: str, path: Path, written: bool, read: bool) -> None:
         seen = path.stat()
         if stat.S_ISREG(seen.st_mode) and seen.st_nlink and not _has_literal_name(pid, name, seen):
             identity = seen.st_dev, seen.st_ino
@@ -115,12 +117,12 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
             with suppress(OSError, ValueError, IndexError):  # closed meanwhile
                 info = (base / "fdinfo" / str(d.fd)).read_text()
                 writes = int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE != os.O_RDONLY
-                look(d.target, f"fd {d.fd} -> {d.target}", base / "fd" / str(d.fd), writes, True)
+                add(d.target, f"fd {d.fd} -> {d.target}", base / "fd" / str(d.fd), writes, True)
     for m in mappings:
         if m.inode and _is_deleted(m.name):
             with suppress(OSError):
                 path = base / "map_files" / f"{m.start:x}-{m.end:x}"
-                look(m.name, f"mapping {m.name}", path, not m.private and "w" in m.perms, False)
+                add(m.name, f"mapping {m.name}", path, not m.private and "w" in m.perms, False)
     return list(found.values())
 
 
@@ -129,7 +131,7 @@ def _is_deleted(name: str) -> bool:
 
 
 def _has_literal_name(pid: int, name: str, seen: os.stat_result) -> bool:
-    """Whether the suffix is really part of the file's name."""
+    """Return whether " (deleted)" is really the end of the file's name, and not the kernel's remark."""
     try:
         now = lstat_path(name, of_process(pid))
     except (OSError, ProcessGoneError):
@@ -138,7 +140,8 @@ def _has_literal_name(pid: int, name: str, seen: os.stat_result) -> bool:
 
 
 def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
-    """A name that a file has in the folder of its deleted one, absolute as the job sees it.
+    """Find another name of a file in the folder of its deleted name. Returns an absolute path in the job's
+    view, or None.
 
     :param root: our path to the job's file system root.
     """
@@ -171,7 +174,9 @@ def _is_utf8(name: str) -> bool:
 def findings(
     who: str, pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> Iterator[Finding]:
-    """Findings about a process's linked files that a snapshot can't capture as they are."""
+    """Yield findings about files that a process holds by a deleted name, and that a snapshot can't capture as
+    they are.
+    """
     for one in find(pid, descriptors, mappings):
         if _other_name_for(pid, one) is not None:
             continue
@@ -199,8 +204,9 @@ def _can_be_copied(one: LinkedFile) -> bool:
 
 
 def _link_command(pid: int, one: LinkedFile) -> str:
-    """A command that gives a file a name again. Both paths go through the process: the kernel links only
-    within one mount."""
+    """Return a shell command that gives the file a name again. Both paths go through the process's /proc
+    entry, because the kernel links only within one mount.
+    """
     root = PROC / str(pid) / "root"
     target = path_under(root, one.deleted)
     if exists(one.deleted, root):
@@ -212,7 +218,7 @@ def _link_command(pid: int, one: LinkedFile) -> str:
 
 
 def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
-    """Before the stop: find the names that a dump will need, and copy the files that have none.
+    """Before the pause: find the names that a dump will need, and copy the files that have none.
 
     :param folder: where criu's images will be.
     """
@@ -237,7 +243,9 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
 
 
 def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
-    """Make a ghost of exactly this inode: the job's user can point `file` at what only root may read."""
+    """Copy exactly this inode into a ghost file's image. The check matters: the job's user can point `file`
+    at what only root may read.
+    """
     fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
     try:
         seen = os.fstat(fd)
@@ -254,7 +262,7 @@ def _named_line(identity: InodeId, name: str, *, written: bool) -> str:
 
 
 class _LinksFile:
-    """What :func:`prepare` and criu have recorded."""
+    """The parsed file `links`, which :func:`prepare` and our library in criu have written."""
 
     def __init__(self, folder: Path) -> None:
         self.names: dict[InodeId, str] = {}
@@ -352,5 +360,5 @@ def _name_of(notes: _LinksFile, root: Root, deleted: str, identity: InodeId) -> 
 
 
 def written_paths(folder: Path) -> set[str]:
-    """The names that :func:`prepare` found for files which the job may change through a mapping."""
+    """Return the paths that :func:`prepare` found for files which the job may change through a mapping."""
     return _LinksFile(folder).written

@@ -1,4 +1,4 @@
-"""Ghosts: deleted files of a job, whose bytes are in criu's images.
+"""Reads and edits ghost files: criu's name for a job's deleted files, whose bytes are in its images.
 
 criu recreates them next to the deleted name while it restores, and leaves them behind if it is killed. It
 names them `PATH.cr.ID.ghost` and refuses to use one that exists (criu/files-reg.c, ghost_path and
@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
 
 _GHOST = 1
-"""criu/images/remap-file-path.proto."""
+"""The remap type of a ghost file (criu/images/remap-file-path.proto)."""
 
 
 _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
@@ -59,12 +59,12 @@ def _write(path: Path, entry: Any, content: BinaryIO) -> None:
 
 
 def read_header(folder: Path, number: int) -> Any:
-    """The entry that has a ghost's owner and mode."""
+    """Return the header of a ghost file's image, which has its owner and mode."""
     return images.head(_image(folder, number), "ghost_file", "ghost_file_entry")
 
 
 def replace_header(folder: Path, number: int, entry: Any) -> None:
-    """Change what :func:`read_header` returns."""
+    """Replace the header of a ghost file's image, and keep its contents."""
     with (path := _image(folder, number)).open("rb") as old:
         old.seek(len(_MAGIC))
         old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
@@ -73,14 +73,14 @@ def replace_header(folder: Path, number: int, entry: Any) -> None:
 
 
 def ghost_ids(folder: Path) -> dict[int, int]:
-    """The ghosts of the images in `folder`, by the ids of their files."""
+    """Return the ghost id of each deleted file in the images in `folder`, by the file's id."""
     path = folder / "remap-fpath.img"
     remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
     return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
 
 
 def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
-    """The names that the ghosts of the images in `folder` have while criu restores them."""
+    """Return the temporary paths at which criu creates the ghost files of the images in `folder`."""
     if not (remaps := ghost_ids(folder)):
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -93,8 +93,8 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
 
 
 def make_names_unique(folder: Path, tree: int) -> None:
-    """Give the deleted files of one tree names of their own. criu revives a ghost under its old name, so
-    trees that share a file system would collide there.
+    """Give one tree's deleted files names that no other tree uses. criu recreates a ghost file under its old
+    name, so trees that share a file system would collide there.
 
     :param tree: its number in the job; the first keeps the names.
     """
@@ -109,7 +109,7 @@ def make_names_unique(folder: Path, tree: int) -> None:
 
 
 def nearest_folder(path: Path, root: Root) -> Path:
-    """The last folder above `path` that exists."""
+    """Return the deepest existing folder above `path`."""
     parent = path.parent
     while not _is_folder(parent, root) and parent != parent.parent:
         parent = parent.parent

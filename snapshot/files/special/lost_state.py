@@ -1,4 +1,6 @@
-"""State of descriptors that criu leaves out of a snapshot without failing. The running job keeps it."""
+"""Warns about descriptor state that criu leaves out of a snapshot without failing. The running job
+keeps it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 _EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
 _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
-"""criu_cow_c/dump_fixes/tty_queues.c."""
+"""Matches the warning of our library in criu about unread terminal bytes (criu_cow_c/tty_queues.c)."""
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"
 
@@ -49,7 +51,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
 
 
 def findings_after_dump(folder: Path) -> list[Finding]:
-    """After the pause: report what was lost at the instant of the stop, from criu's images and log in
+    """After the pause: report what was lost at the instant of the snapshot, from criu's images and log in
     `folder`."""
     log = (folder / "dump.log").read_text(errors="replace")
     events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))

@@ -1,4 +1,6 @@
-"""Terminals of a job. criu restores a pseudo-terminal whose master is in the job: tmux, script, pexpect."""
+"""Checks and renumbers a job's terminals. criu can restore a pseudo-terminal whose master is in the job, as
+with tmux, script and pexpect.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ above the lowest free one (criu/tty.c, __pty_open_ptmx_index)."""
 
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Refusals about terminals that a restore could not recreate."""
+    """Yield a refusal for each terminal that a restore could not recreate."""
     own = {
         f"/dev/pts/{number}"
         for one in facts
@@ -82,7 +84,7 @@ def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
 
 
 def renumber(folder: Path, root: Root = ROOT) -> list[str]:
-    """Before a restore: move the job's terminals to numbers that this machine can give them.
+    """Before a restore: change the job's terminals to numbers that this machine can give them.
 
     :returns: notes for the user.
     """

@@ -1,4 +1,4 @@
-"""Repairing the timer descriptors in criu's images that criu would restore incorrectly."""
+"""Repairs the timer descriptors in criu's images that criu would restore incorrectly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""inotify watches: finding their paths for criu, and restoring those whose file is gone.
+"""Finds the paths of a job's inotify watches for criu, and restores watches whose file is gone.
 
 The kernel names a watched file by device, inode and file handle (proc_pid_fdinfo(5)). criu opens the handle
 to learn the path (criu/fsnotify.c, check_open_handle). Some file systems can't open handles, among them
@@ -41,17 +41,17 @@ _WATCH = re.compile(
 _MINOR_BITS = 20
 SUBSTITUTE_PREFIX = "/dev/shm/.cw-watched-"
 _IRMAP_CACHE_MAGIC = 0x57004059
-"""criu/include/magic.h."""
+"""The magic number of criu's path cache (criu/include/magic.h)."""
 _MAX_SEARCHED = 100_000
 """How many names the search checks below one folder before it stops."""
 
 
 @dataclass(frozen=True, slots=True)
 class InotifyWatch:
-    """A watched file."""
+    """One inotify watch, with the identity of the watched file."""
 
     device: int
-    """In the kernel's own encoding (linux/kdev_t.h)."""
+    """The file's device number, in the kernel's own encoding (linux/kdev_t.h)."""
     inode: int
     handle: bytes
     """A `struct file_handle`; empty where the kernel shows none."""
@@ -62,7 +62,7 @@ class InotifyWatch:
 
 
 def parse(fdinfo: str) -> list[InotifyWatch]:
-    """The watches in the fdinfo of an inotify descriptor."""
+    """Parse the watches from the fdinfo of an inotify descriptor."""
     return [
         InotifyWatch(
             int(device, 16), int(inode, 16), _handle(int(kind, 16), bytes.fromhex(data)) if data else b""
@@ -81,7 +81,7 @@ def _watches(pid: int, descriptors: Sequence[OpenDescriptor]) -> dict[InotifyWat
 
 
 class _MountView:
-    """The file systems as one process sees them."""
+    """Finds the paths of watched files in the mounts that one process sees."""
 
     def __init__(self, pid: int) -> None:
         self._proc = PROC / str(pid)
@@ -92,7 +92,9 @@ class _MountView:
         return self._mounts.get(watch.st_dev, [])
 
     def path_by_handle(self, watch: InotifyWatch) -> str:
-        """The path that criu will find by itself; empty if the handle can't be opened."""
+        """Return the path that criu will find by opening the watch's file handle; "" if that can't
+        be opened.
+        """
         for point in self.mounts_of(watch) if watch.handle else ():
             with suppress(OSError), open_path(point, self._root) as top:
                 mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
@@ -106,7 +108,9 @@ class _MountView:
         return ""
 
     def search(self, watches: Iterable[InotifyWatch]) -> dict[InotifyWatch, str]:
-        """Paths of watched files, as far as a bounded search finds them. It starts where the job works."""
+        """Search for the watched files by inode, starting in the job's working folder, and return the paths
+        found. The search is bounded.
+        """
         wanted = {(w.st_dev, w.inode): w for w in watches if w.handle}
         found: dict[InotifyWatch, str] = {}
         if not wanted:
@@ -122,7 +126,7 @@ class _MountView:
         return found
 
     def _walk(self, top: str, devices: set[int]) -> Iterator[tuple[str, os.stat_result]]:
-        """Breadth first. Other file systems are not touched: one of them may hang."""
+        """Walk a folder breadth first, staying on `devices`: another file system may hang."""
         ours = {point for device in devices for point in self._mounts.get(device, [])}
         foreign = {point for points in self._mounts.values() for point in points} - ours
         queue = deque([(str(Path(top).parent), [Path(top).name])])
@@ -141,7 +145,7 @@ class _MountView:
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Refusals about the watches of a process for which criu would find no path."""
+    """Yield a refusal for each watch of a process for which criu would find no path."""
     pid = one.member.pid
     if not (watches := _watches(pid, one.descriptors)):
         return
@@ -175,7 +179,9 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
 
 
 def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
-    """Before the pause: leave in criu's image folder the paths that it can't find. It checks them itself."""
+    """Write the paths that criu can't find into its path cache in `folder`, before the pause. criu verifies
+    them.
+    """
     found: dict[InotifyWatch, str] = {}
     for member in members:
         with suppress(ProcessGoneError, OSError):
@@ -189,10 +195,10 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
 
 
 def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
-    """Before a restore: point each watch whose file is gone at a stand-in, or criu would fail.
+    """Before a restore, point each watch whose file is gone at an empty substitute file, or criu would fail.
 
-    The stand-ins are deleted with `folder` when the job runs. So the kernel sends the job the events it would
-    have sent for the real file: IN_DELETE_SELF and IN_IGNORED.
+    The substitutes are deleted with `folder` when the job runs. So the kernel sends the job the events it
+    would have sent for the real file: IN_DELETE_SELF and IN_IGNORED.
 
     :returns: notes for the user.
     """
@@ -202,13 +208,13 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
     paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
     for number, watch in enumerate(gone):
         if isinstance(root, ContainerRoot):  # criu does not see `folder` there
-            stand_in = Path(SUBSTITUTE_PREFIX + secrets.token_hex(8))
-            with open_path(stand_in.parent, root) as parent:
-                as_its_user(root, partial(os.mknod, stand_in.name, dir_fd=parent.fd))
+            substitute = Path(SUBSTITUTE_PREFIX + secrets.token_hex(8))
+            with open_path(substitute.parent, root) as parent:
+                as_its_user(root, partial(os.mknod, substitute.name, dir_fd=parent.fd))
         else:
-            stand_in = folder / f"watched-{number}"
-            stand_in.touch(0o600)
-        watch.f_handle.path = str(stand_in)
+            substitute = folder / f"watched-{number}"
+            substitute.touch(0o600)
+        watch.f_handle.path = str(substitute)
     if gone:
         images.store(folder / "files.img", entries)
     if not paths:
@@ -218,7 +224,9 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
 
 
 def substitutes(folder: Path, root: Root) -> list[Path]:
-    """The stand-ins that :func:`substitute_missing` made in a container. Delete them when the job runs."""
+    """Return the files that :func:`substitute_missing` created in a container. Delete them when the
+    job runs.
+    """
     if not isinstance(root, ContainerRoot):
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")

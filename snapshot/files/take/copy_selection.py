@@ -1,4 +1,4 @@
-"""Which written files a take copies in the pause. Pure."""
+"""Chooses which writable files a take copies in the pause. No I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SMALL_TOTAL_BYTES = 8 << 20
 
 
 def within_budget(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
-    """Those that fit into `budget` bytes, if taken in their order."""
+    """Return the records that fit into `budget` bytes, adding them in their order."""
     chosen = []
     for record in records:
         if record.size <= budget:
@@ -23,7 +23,7 @@ def within_budget(records: Iterable[FileRecord], budget: int) -> list[FileRecord
 
 
 def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
-    """The writable files that are small or on a tmpfs.
+    """Choose the writable files that are always copied: small ones, and those on a tmpfs.
 
     :param in_memory: device numbers of the tmpfs.
     """
@@ -36,8 +36,9 @@ def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> li
 def large_files_to_copy(
     records: Sequence[FileRecord], in_memory: Collection[int], outputs: Collection[str], budget: int
 ) -> list[FileRecord]:
-    """The other writable files that fit into `budget` bytes. Those that can't be rewound without a copy come
-    first. A copy of a log, an appended file or a database would make no snapshot restorable.
+    """Choose the other writable files that fit into `budget` bytes. Those that can't be rewound without a
+    copy come first. Logs, appended files and databases are skipped: a copy of them would make no snapshot
+    restorable.
 
     :param outputs: where the root's stdout and stderr go.
     """

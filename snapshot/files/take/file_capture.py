@@ -1,11 +1,11 @@
-"""How a take learns what the files of a job contain at the instant of its snapshot.
+"""Captures what a job's files contain at the instant of its snapshot, in three steps.
 
-    at_stop     in the pause: copies what the job could change a moment later
-    soon_after  before the pages are stored: copies what will be gone with this machine, hashes growing files
-    after_go    later: digests the rest
+- :func:`capture_in_pause` copies what the job could change a moment later.
+- :func:`capture_after_pause` copies what would be lost with this machine, and hashes growing files.
+- :func:`add_digests` hashes the rest, at the end of the take.
 
-A file's content is known by a copy that the snapshot carries, by its build-id (ELF), by a digest, or only by
-size and time. Data read after the pause counts only if the file did not change meanwhile.
+A file's content is known by a copy in the snapshot, by its build-id (ELF), by a digest, or only by size and
+time. Data read after the pause counts only if the file did not change meanwhile.
 """
 
 from __future__ import annotations
@@ -44,11 +44,15 @@ _FULL_DIGEST_BYTES = 64 << 20
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
 _PROVEN_TOTAL_BYTES = 1 << 30
-"""Of files that are written in place and digested whole, before the pages are read (0.5 s)."""
+"""The limit on files that are written in place and hashed whole before the pages are read (0.5 s)."""
 _VOLATILE_TOTAL_BYTES = 64 << 20
-"""Copied after the pause. Enough for unpacked libraries and compiled kernels; data sets stay out."""
+"""The limit on files in /tmp, /run and /dev/shm that are copied after the pause. It is enough for unpacked
+libraries and compiled kernels; data sets stay out.
+"""
 _HELD_FILES = 256
-"""Each costs a descriptor. The newest are held: those the job is about to delete."""
+"""How many files are kept open for copying after the pause; each costs a descriptor. The newest are chosen,
+since the job is most likely to delete those.
+"""
 _READ_BYTES = 1 << 20
 
 
@@ -74,7 +78,7 @@ class PauseSpentError(CwError):
 
 
 def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = lambda: True) -> str:
-    """Digest of the first `size` bytes, or of samples of them; empty when the file can't be read that far.
+    """Hash a file's first `size` bytes, or samples of them. Returns "" if the file can't be read that far.
 
     :param valid: asked after each block; the digest is empty once it says no.
     """
@@ -98,17 +102,21 @@ def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = 
 
 @dataclass(frozen=True, slots=True)
 class CapturedFiles:
-    """What is known of the files so far."""
+    """The records and copies of a job's files that a take has captured so far."""
 
     records: list[FileRecord]
     carried: dict[str, FileContents]
-    """The bytes of the carried files, by stream name."""
+    """The contents of the files that the snapshot stores, by stream name."""
     held: dict[str, Path] = field(default_factory=dict)
-    """Paths that lead to the volatile files of the stop, even once the job has deleted them."""
+    """For files that are copied after the pause, a path through our own descriptor, which works even after
+    the job has deleted the file.
+    """
 
 
 def copied_after_pause(records: Iterable[FileRecord]) -> list[FileRecord]:
-    """The volatile files to copy after the pause. The newest come first: those the job made itself."""
+    """Choose the files in /tmp, /run and /dev/shm to copy after the pause. The newest come first, since the
+    job has probably made those itself.
+    """
     wanted = [
         r
         for r in primary_records(records)
@@ -131,20 +139,20 @@ def capture_in_pause(
     large: LargeFiles | None = None,
     holding: ExitStack | None = None,
 ) -> CapturedFiles:
-    """Inspect the files while the job is stopped.
+    """Inspect the job's files while it is stopped, and copy those that it could change once it resumes.
 
     :param root: our path to the job's file system root.
     :param mapped: files that are mapped shared and writable.
     :param left: returns the time left in the pause.
     :param large: chooses the large files to copy; without it, none is.
-    :param holding: keeps :attr:`CapturedFiles.held` valid.
+    :param holding: owns the descriptors behind :attr:`CapturedFiles.held`.
     :raises PauseSpentError: reading would make the pause too long.
     """
     groups = group_by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
     for path, group in groups.items():
         if primary_record(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _with_current_stat(group, root)
-    evidence, large = CapturedFiles([], {}), large or LargeFiles(root)
+    captured, large = CapturedFiles([], {}), large or LargeFiles(root)
     records, in_memory = _inspected(groups), tmpfs_below(root)
     for record in copy_selection.small_files(records, in_memory) + large.choose(records, in_memory):
         in_time = partial(_check_deadline, left, record.path)
@@ -154,7 +162,7 @@ def capture_in_pause(
                 data = FileContents.read(
                     file.path, record.size, in_time, buffer=large.buffer_for(record.path)
                 )
-                groups[record.path] = _attach_copy(groups[record.path], data, evidence.carried)
+                groups[record.path] = _attach_copy(groups[record.path], data, captured.carried)
     now = time.time_ns()
     for record in (r for r in primary_records(_inspected(groups)) if r.in_place and not r.carried):
         protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
@@ -164,12 +172,14 @@ def capture_in_pause(
         for record in copied_after_pause(_inspected(groups))[:_HELD_FILES]:
             with suppress(OSError), open_path(record.path, root) as file:
                 holding.callback(os.close, fd := os.dup(file.fd))
-                evidence.held[record.path] = Path(f"/proc/self/fd/{fd}")
-    return replace(evidence, records=_flatten(groups))
+                captured.held[record.path] = Path(f"/proc/self/fd/{fd}")
+    return replace(captured, records=_flatten(groups))
 
 
 def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
-    """Without the libraries, which are most of a job's files."""
+    """Return the records that have been completed by stat(2). That leaves out libraries, which are most of a
+    job's files.
+    """
     return [record for group in groups.values() if group[0].ino for record in group]
 
 
@@ -203,21 +213,22 @@ def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
 
 
 def capture_after_pause(
-    evidence: CapturedFiles,
+    captured: CapturedFiles,
     root: Root,
     *,
     outputs: Collection[str] = (),
     began: float = 0.0,
     goes_on: bool = True,
 ) -> CapturedFiles:
-    """Read what the job is likely to delete, rename or extend soon.
+    """Copy or hash the files that the job is likely to delete, rename or extend soon. Call it right after the
+    pause.
 
     :param outputs: where the root's stdout and stderr go.
-    :param began: the job's start, in seconds since 1970. It has never stored to a file that is older.
+    :param began: the job's start, in seconds since 1970. It has not written to a file that is older.
     :param goes_on: the job keeps running after the take.
-    :raises SharedFileMissedError: a mapped file on a tmpfs was not carried.
+    :raises SharedFileMissedError: a mapped file on a tmpfs was not copied in the pause.
     """
-    groups, carried = group_by_path(evidence.records), dict(evidence.carried)
+    groups, carried = group_by_path(captured.records), dict(captured.carried)
     in_memory = tmpfs_below(root)
     for path, known in groups.items():
         groups[path] = known if known[0].ino else _with_current_stat(known, root)
@@ -226,7 +237,7 @@ def capture_after_pause(
                 raise SharedFileMissedError(path=path)
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
                 _update(groups, record, settled=True)
-    _copy_volatile(groups, root, carried, evidence.held)
+    _copy_volatile(groups, root, carried, captured.held)
     growing = []
     for record in (
         r for r in primary_records(_flatten(groups)) if r.writable and not (r.mapped or r.carried)
@@ -238,7 +249,7 @@ def capture_after_pause(
                 _update(groups, record, digest=content, sampled=sampled)
         elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
             growing.append(record)
-    # The job's next write ends the chance of a proof, so the small ones go first.
+    # The job's next write makes the digest worthless, so the small ones go first.
     for record in copy_selection.within_budget(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
         _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
     return CapturedFiles(_flatten(groups), carried)
@@ -260,21 +271,21 @@ def _copy_volatile(
 
 
 def complete_from_precopy(
-    earlier: Iterable[FileRecord], evidence: CapturedFiles, root: Root
+    earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root
 ) -> CapturedFiles:
-    """Complete :func:`capture_in_pause` within the pause of a move, without hashing anything.
+    """Complete the result of :func:`capture_in_pause` during a migration's pause, without hashing anything.
 
     :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
     """
     known = {record.path: record for record in primary_records(earlier) if not record.writable}
-    groups, carried, same = {}, dict(evidence.carried), list[FileRecord]()
-    for path, group in group_by_path(evidence.records).items():
+    groups, carried, same = {}, dict(captured.carried), list[FileRecord]()
+    for path, group in group_by_path(captured.records).items():
         now, then = primary_record(group), known.get(path)
         if then is not None and not now.writable and _version(now) == _version(then):
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
             groups[path] = group if now.ino else _with_current_stat(group, root)
-    _copy_volatile(groups, root, carried, evidence.held)
+    _copy_volatile(groups, root, carried, captured.held)
     return CapturedFiles(same + _flatten(groups), carried)
 
 
@@ -283,10 +294,10 @@ def _version(record: FileRecord) -> object:
 
 
 def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
-    """Digest the first bytes of the stop's file, under the name that it has now.
+    """Hash the bytes that a file had at the snapshot, following the file if it has been renamed.
 
-    :param unchanged: only while it is as at the stop. Without that, the digest merely distinguishes a
-        growing file from a later file of the same name.
+    :param unchanged: give up if its size or time differ from the record's. Without that, the digest merely
+        distinguishes a growing file from a later file of the same name.
     """
     with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:
 
@@ -299,8 +310,9 @@ def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchange
 
 
 def current_name(record: FileRecord, root: Root) -> str:
-    """The path that the record's inode has now, if it is still in its folder; else empty. Device numbers are
-    not compared: a shared file system has a different one on each node."""
+    """Return the path that the record's inode has now, if it is still in its folder; else "". Device numbers
+    are not compared: a shared file system has a different one on each node.
+    """
     with suppress(OSError):
         if stat_path(record.path, root).st_ino == record.ino:
             return record.path
@@ -310,14 +322,14 @@ def current_name(record: FileRecord, root: Root) -> str:
     return ""
 
 
-def add_digests(evidence: CapturedFiles, root: Root) -> list[FileRecord]:
-    """Complete the records with digests."""
-    groups = group_by_path(evidence.records)
+def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
+    """Hash the files whose content is not known yet, and return the completed records."""
+    groups = group_by_path(captured.records)
     for path, group in groups.items():
         record = primary_record(group)
         content, sampled = "", not record.carried and record.size > _FULL_DIGEST_BYTES
         if record.carried:
-            content = evidence.carried[record.carried].digest()
+            content = captured.carried[record.carried].digest()
         elif not record.build_id and record.mtime_is_reliable and (record.sampled or not record.digest):
             content = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
         if content:

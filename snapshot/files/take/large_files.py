@@ -1,8 +1,8 @@
-"""Preparing, while the job runs, for the large files that it writes.
+"""Prepares the copying of the large files that a job writes, while the job still runs.
 
-Those that fit the setting `carry_size` are read once ahead. That copy is not used, since nothing proves it: a
-write that began earlier may still be under way. But it brings the file into the page cache and gives our
-buffer its pages, which is two thirds of the cost of the copy in the pause.
+Those that fit the setting `carry_size` are read once before the pause. That copy is not used, since it may be
+stale: a write that began earlier may still be under way. But it brings the file into the page cache and gives
+our buffer its pages, which is two thirds of the cost of the copy in the pause.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _MEMORY_DIVISOR = 4
 
 
 def copy_budget(carry_size: int) -> int:
-    """The setting, within what our memory allows."""
+    """Return how many bytes may be copied: the setting `carry_size`, limited by our available memory."""
     room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
     return min(carry_size, room // _MEMORY_DIVISOR)
 
 
 class LargeFiles:
-    """Call the methods in the order they are defined. The files may change until the stop: what was seen
-    ahead only saves time.
+    """Chooses and prefetches the large writable files of one take. Call the methods in the order they are
+    defined. The files may change until the pause, so the prefetch only saves time.
 
     :param carry_size: bytes to copy at most.
     """
@@ -48,10 +48,10 @@ class LargeFiles:
         self.outputs: Collection[str] = ()
         """Where the root's stdout and stderr go."""
         self.protected: set[mtimes.FileVersion] = set()
-        """See :func:`.times.protect`."""
+        """The mapped files whose next change will show in their mtime; see :func:`.mtimes.write_protect`."""
 
     def predict(self, processes: Sequence[ProcessInfo], outputs: Collection[str]) -> int:
-        """Returns the bytes that the pause will probably copy."""
+        """Choose the files to prefetch, and return how many bytes the pause will probably copy."""
         self.outputs = outputs
         found = [record for one in processes for record in _writable_files(one)] if self._budget else []
         self._expected = self.choose(found, tmpfs_below(self._root))
@@ -66,14 +66,16 @@ class LargeFiles:
                     self._buffers[record.path] = buffer
 
     def write_protect(self, mapped: Collection[str]) -> None:
-        """For a job that goes on: make the times of mapped files tell, where they get no copy."""
+        """Make the next write to each mapped file that won't be copied show in its mtime. Only a job that
+        resumes needs this.
+        """
         if left := set(mapped) - set(self._buffers):
             self.protected = mtimes.write_protect(
                 left, self._root, devices_below(self._root, mtimes.WRITE_PROTECTING)
             )
 
     def choose(self, records: Sequence[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
-        """See :func:`.choice.large`."""
+        """Choose the large files that fit the budget; see :func:`.copy_selection.large_files_to_copy`."""
         return (
             copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
             if self._budget
@@ -81,15 +83,17 @@ class LargeFiles:
         )
 
     def buffer_for(self, path: str) -> memoryview | None:
-        """Memory for the copy of a file, once."""
+        """Hand over the buffer that was prefetched for a file, if there is one. A second call
+        returns None.
+        """
         return self._buffers.pop(path, None)
 
 
 def _writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
-    """The files that a running process has open or mapped for writing."""
+    """Yield a record for each file that a running process has open or mapped for writing."""
     base = procfs.PROC / str(one.member.pid)
 
-    def look(name: str, link: Path) -> Iterator[FileRecord]:
+    def if_writable(name: str, link: Path) -> Iterator[FileRecord]:
         # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
         named = name.startswith("/") and not name.startswith(KERNEL_FS_PREFIXES)
         writable = named and link.lstat().st_mode & stat.S_IWUSR
@@ -98,7 +102,7 @@ def _writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
 
     for d in one.descriptors:
         with suppress(OSError, ValueError):  # closed meanwhile
-            for found in look(d.target, base / "fd" / str(d.fd)):
+            for found in if_writable(d.target, base / "fd" / str(d.fd)):
                 # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
                 _, pos, _, flags, *_ = (base / "fdinfo" / str(d.fd)).read_bytes().split()
                 yield replace(found, flags=int(flags, 8), pos=int(pos))
@@ -106,4 +110,4 @@ def _writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
         if not m.private:
             with suppress(OSError):
                 link = base / "map_files" / f"{m.start:x}-{m.end:x}"
-                yield from (replace(found, mapped=True) for found in look(m.name, link))
+                yield from (replace(found, mapped=True) for found in if_writable(m.name, link))

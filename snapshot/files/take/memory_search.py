@@ -1,6 +1,6 @@
-"""Finding out which of some random names a running job knows, by searching its memory.
+"""Searches a running job's memory for the random names of temporary folders.
 
-Nothing else tells the job's temporary folders from those of its user's other jobs.
+Nothing else distinguishes the job's temporary folders from those of its user's other jobs.
 """
 
 from __future__ import annotations
@@ -13,19 +13,20 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 
 _BUDGET_BYTES = 1 << 30
-"""Bytes of memory times names: about half a second."""
+"""The search's limit, in bytes of memory times the number of names: about half a second."""
 _PIECE_BYTES = 1 << 20
 _SCAN_BYTES = 1 << 30
-"""Of address space, in one look at the pagemap."""
+"""How many bytes of address space one scan of the pagemap covers."""
 _SCAN_COST = 512
-"""A look costs as much as searching this fraction of its range: the pagemap has 8 bytes for a page."""
+"""A scan of the pagemap costs as much as searching its range divided by this: it has 8 bytes for a page."""
 _NAME_MAX = 255
 
 
 def search(
     pids: Collection[int], names: Collection[str], budget: int = _BUDGET_BYTES
 ) -> tuple[set[str], bool]:
-    """The names that are in the private memory of these processes, and whether all of it was searched.
+    """Return the names that occur in the private memory of these processes, and whether all of it was
+    searched.
 
     Small mappings come first: strings are there, and tensors are not.
     """
@@ -43,13 +44,15 @@ def search(
                 found.update(map(os.fsdecode, here))
                 if not (wanted := wanted - here):
                     return found, True
-        except (OSError, procfs.ProcessGoneError):  # it runs on
+        except (OSError, procfs.ProcessGoneError):  # the job is running, and may unmap memory or exit
             complete = False
     return found, complete
 
 
 def _pieces(pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:
-    """The written pages of a range, in overlapping pieces with their cost. No other page is faulted in."""
+    """Yield the written pages of an address range in overlapping pieces, each with its cost. No other page is
+    faulted in.
+    """
     with Pagemap(pid) as pagemap, (procfs.PROC / str(pid) / "mem").open("rb", buffering=0) as memory:
         for low in range(start, end, _SCAN_BYTES):
             high = min(end, low + _SCAN_BYTES)

@@ -1,4 +1,4 @@
-"""When an unchanged modification time proves that a file is unchanged.
+"""Determines when an unchanged modification time proves that a file is unchanged.
 
 A write sets the time before it changes a byte, but to a clock that advances in steps: a second write within
 the step leaves no trace. A store through a mapping sets it only if the page was write-protected, which it is
@@ -17,20 +17,24 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 SECOND, _TICK = 10**9, 20 * 10**6
-"""Nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only seconds."""
+"""Both are in nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only
+seconds.
+"""
 WRITE_PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
 """File systems on which fdatasync is known to write-protect mapped pages."""
 _WRITTEN_BACK = 60 * SECOND
 """Twice the default of vm.dirty_expire_centisecs: after it, fdatasync finds nothing to do."""
 _FLUSHED_BYTES = 256 << 20
-"""Of files that may still be dirty. Bounds the wait before the pause."""
+"""The limit on the total size of possibly dirty files that are written back. It bounds the wait before the
+pause.
+"""
 
 FileVersion = tuple[int, int, int]
-"""Device, inode and modification time."""
+"""A file's device, inode and modification time."""
 
 
 def is_past(file_time_ns: int, now_ns: int) -> bool:
-    """Whether a change from `now_ns` on gives a file another time."""
+    """Return whether a file's time is old enough that any change from `now_ns` on will alter it."""
     return file_time_ns + (_TICK if file_time_ns % SECOND else _TICK + SECOND) < now_ns
 
 

@@ -1,9 +1,9 @@
-"""Places in the file system that criu needs besides regular files, and what a take records about them.
+"""Records the folders, FIFOs and socket paths that must exist before criu can restore a job.
 
 criu binds a unix socket where its path says, and opens a FIFO and the folders that the job works in or has
-open, but it makes none of these places. If a job keeps them in /tmp, /run or /dev/shm, as Python's
-multiprocessing does, the job itself removes them when it exits. They are also missing after a reboot or on
-another machine.
+open, but it creates none of these folders and FIFOs. If a job keeps them in /tmp, /run or /dev/shm, as
+Python's multiprocessing does, the job itself removes them when it exits. They are also missing after a reboot
+or on another machine.
 """
 
 from __future__ import annotations
@@ -28,47 +28,51 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, resolve
 
 _ESTABLISHED = 1
-"""include/net/tcp_states.h; such a socket has the name of the one that it was accepted from."""
+"""The state of a connected socket (include/net/tcp_states.h). An accepted one has its listener's name."""
 _SOCK_DGRAM = 2
 _EXTERNAL = 1
 """USK_EXTERN (criu/sk-unix.c): belongs to a process outside the job."""
 
 _PRIVATE = 0o700
 _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
-"""In the state directory. The job needs nothing else of the folders above it."""
+"""Matches the path of a job's log in the state directory. The job needs nothing else in the folders
+above it.
+"""
 _MAX_COUNTED = 1000
 """Stop counting a folder's entries at this number."""
 
 
 class PathKind(StrEnum):
-    """Why criu needs a place."""
+    """The reason why criu needs a path."""
 
     FOLDER = "folder"
-    """The job works in it or has it open."""
+    """A folder that the job works in or has open."""
     FIFO = "fifo"
     SOCKET = "socket"
     """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
     ABOVE = "above"
-    """A folder that contains one of the others, or a temporary one that the job may only remember."""
+    """A folder that contains another required path, or a temporary folder whose name the job may have in
+    memory.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RequiredPath:
-    """One place that must exist before criu restores."""
+    """A folder, FIFO or socket path that must be usable before criu restores the job."""
 
     path: str
-    """Absolute, in the job's mount namespace."""
+    """The absolute path, in the job's mount namespace."""
     need: PathKind
     mode: int = 0
-    """Permissions; 0: not known."""
+    """Its permission bits; 0 if they are not known."""
     uid: int = 0
     gid: int = 0
     made: bool = False
-    """The job created it, or losing its contents is harmless."""
+    """Whether a restore may recreate it: the job created it, or losing its contents is harmless."""
     entries: int = 0
     """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
     guessed: bool = False
-    """It may belong to another job, so nobody is warned about it. Not stored."""
+    """Whether it may belong to another job, in which case it causes no warning. Not stored."""
 
     @property
     def volatile(self) -> bool:
@@ -83,8 +87,9 @@ class RequiredPath:
 
 
 def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
-    """The places that criu's images in `folder` need. Deleted ones are omitted: criu creates them
-    temporarily."""
+    """Return the paths that criu's images in `folder` require. Deleted ones are omitted: criu creates them
+    temporarily.
+    """
     deleted = images.remapped(folder)
     found: dict[str, RequiredPath] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
@@ -101,7 +106,7 @@ def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
 
 
 def _bound_path(usk: Any, root: Root) -> str:
-    """Where criu will bind a socket in the file system; empty: nowhere (criu/sk-unix.c, bind_unix_sk)."""
+    """Return the path at which criu will bind a socket, or "" if it won't (criu/sk-unix.c, bind_unix_sk)."""
     name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
     accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
     if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
@@ -110,9 +115,12 @@ def _bound_path(usk: Any, root: Root) -> str:
 
 
 def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
-    """A socket's name is what the job passed to bind(2), links included. A user's socket may follow any link
-    into a folder of that user's; other links stay in the path, to be checked like all. In a container it may
-    follow those that stay inside, such as /var/run."""
+    """Resolve those symbolic links in a socket's path that are safe to follow.
+
+    The path is what the job passed to bind(2), links included. A user's socket may follow any link into a
+    folder of that user's; other links stay in the path, and are checked like all links. In a container it may
+    follow those that stay inside, such as /var/run.
+    """
     path = Path(socket)
     with suppress(OSError, RuntimeError):  # gone, or a loop
         if isinstance(root, ContainerRoot):
@@ -125,11 +133,12 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
 def inspect_paths(
     places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
 ) -> list[RequiredPath]:
-    """Add file system facts to the places, and add the folders that contain them and the job's files.
+    """Add owner, mode and the count of lost entries to the paths, and add the folders that contain them and
+    the job's files.
 
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
-    :param files: the job's files; some are carried in the snapshot.
+    :param files: the job's files; some are stored in the snapshot.
     """
     kept = {record.path for record in files if record.carried}
     found = {place.path: place for place in places}
@@ -175,7 +184,7 @@ def _with_stat(place: RequiredPath, held: PathHandle, began: float, kept: Collec
 
 
 def _lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
-    """The entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
+    """Yield the entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
     count = 0
     with suppress(OSError), os.scandir(path) as entries:
         for entry in entries:
@@ -188,11 +197,11 @@ def _lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]
 
 _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _STATX_BTIME = -100, 0x100, 0x1000, 0x800
 _BIRTH = struct.Struct("=I76xqI")
-"""struct statx (linux/stat.h): what is known, and stx_btime."""
+"""Unpacks stx_mask and stx_btime from struct statx (linux/stat.h)."""
 
 
 def birth_time(file: Path | PathHandle) -> float | None:
-    """A file's creation time in seconds since 1970; None if the file system does not report it."""
+    """Return a file's creation time in seconds since 1970; None if the file system does not report it."""
     buffer = ctypes.create_string_buffer(256)
     at, name = (file.fd, b"") if isinstance(file, PathHandle) else (_AT_FDCWD, os.fsencode(file))
     if LIBC.statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
@@ -202,7 +211,7 @@ def birth_time(file: Path | PathHandle) -> float | None:
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
-    """The places of a snapshot. Older ones name folders only, and sockets."""
+    """Read the required paths from a tree's metadata. Older snapshots name only folders and sockets."""
     if "places" in metadata:
         return [RequiredPath.from_json(place) for place in metadata["places"]]
     found = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}

@@ -1,4 +1,4 @@
-"""Temporary folders in which a job may hold nothing open, and on which it still counts, as wandb does.
+"""Finds the temporary folders that a job relies on although it may hold nothing open in them, as wandb does.
 
 mkdtemp and `mktemp -d` make a folder with mode 0700 and a random name, whatever its prefix. One that the
 job's user has made since the job began is the job's if the job has that name in memory. Where that stays
@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _PRIVATE = 0o700
 MAX_NAMES = 100_000
-"""Looked at in TMPDIR, which others fill too, and as many inside the job's folders."""
+"""How many entries are examined in TMPDIR, which others fill too, and again inside the job's own folders."""
 _FOLDER_COST = 10
 """A folder counts as this many names, because it is also inspected."""
 _MAX_GUESSES = 64
@@ -30,7 +30,7 @@ _MAX_SUBFOLDERS = 256
 
 
 class TemporaryFolderSearch:
-    """The search in one take.
+    """Searches TMPDIR for a job's temporary folders during one take.
 
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
@@ -47,7 +47,7 @@ class TemporaryFolderSearch:
         self.findings: list[Finding] = []
 
     def find(self, held: Iterable[str], pids: Collection[int]) -> list[RequiredPath]:
-        """The folders, and those inside them.
+        """Return the job's temporary folders, and the folders inside them.
 
         :param held: paths of the job's files. A folder of TMPDIR that has one is searched like TMPDIR: Dask
             keeps a lock file beside each worker's folder.
@@ -81,7 +81,9 @@ class TemporaryFolderSearch:
         ]
 
     def _new_folders(self, parent: str) -> Iterator[tuple[float, str, int]]:
-        """Time, path and permissions of the folders that the user has made there since the job began."""
+        """Yield creation time, path and permissions of each folder that the user has made in `parent` since
+        the job began.
+        """
         with suppress(OSError), open_path(parent, self._root) as folder, os.scandir(folder.path) as entries:
             for entry in entries:
                 is_folder = entry.is_dir(follow_symlinks=False)

@@ -1,4 +1,6 @@
-"""Testing the paths over which NCCL's ranks meet: listening and connecting as they do, in their network."""
+"""Tests the network paths over which NCCL's ranks bootstrap, by listening and connecting as they do, in their
+network namespace.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +29,20 @@ _RESET = struct.pack("ii", 1, 0)
 
 @dataclass(frozen=True, slots=True)
 class BootstrapGroup:
-    """Ranks that have one network namespace and one bootstrap address."""
+    """The ranks of a tree that share one network namespace and one bootstrap address, with our test listeners
+    there.
+    """
 
     statuses: Sequence[NcclStatus]
     address: str
     listeners: Mapping[str, tuple[str, int]]
-    """By NIC; that at `address` has the empty name, and is missing if the address is gone."""
+    """The address and port of our test listener on each NIC. The one at `address` has the empty name, and is
+    missing if that address is gone.
+    """
     token: str
-    """What the listeners say: on another NIC, an address may be another machine's too."""
+    """The random text that the listeners send. It identifies them, since another machine may have the same
+    address on another NIC.
+    """
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -45,30 +53,36 @@ class BootstrapGroup:
             "binds": all("address" in status for status in self.statuses),
         }
 
-    def reachable_nics(self, targets: Mapping[str, Sequence[Any]], patience: timedelta) -> list[str]:
-        """The NICs whose target answers: an address, a port and a token."""
+    def reachable_nics(self, targets: Mapping[str, Sequence[Any]], timeout: timedelta) -> list[str]:
+        """Connect to each NIC's target (address, port and token), and return the NICs on which the right
+        token came back.
+        """
 
         def answers(nic: str) -> bool:
             address, port, token = targets[nic]
-            with suppress(OSError), netns.network_of(self.statuses[0]["pid"]), _socket(address) as call:
-                call.settimeout(patience.total_seconds())
-                call.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-                call.connect((address, port))
-                return bool(call.recv(len(token)) == token.encode())
+            with suppress(OSError), netns.network_of(self.statuses[0]["pid"]), _socket(address) as connection:
+                connection.settimeout(timeout.total_seconds())
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+                connection.connect((address, port))
+                return bool(connection.recv(len(token)) == token.encode())
             return False
 
         with ThreadPoolExecutor(max(1, len(targets))) as threads:
             return [nic for nic, good in zip(targets, threads.map(answers, targets), strict=True) if good]
 
     def bind(self, nic: str) -> None:
-        """From now on the ranks' new communicators listen there."""
+        """Make the ranks' future communicators listen on this NIC; the empty name means their original
+        address.
+        """
         ranks = NcclRanks(status["pid"] for status in self.statuses if "address" in status)
         ranks.send(f"bind {self.listeners[nic][0]}" if nic else "bind")
 
 
 @contextmanager
 def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
-    """The sites of a tree. Ranks with a link-local address are in none: it means nothing without its NIC."""
+    """Group a tree's ranks by bootstrap address, and run test listeners for each group until the block ends.
+    Ranks with a link-local address are left out: it means nothing without its NIC.
+    """
     alike: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
     for status in statuses:
         with suppress(ValueError):
@@ -79,7 +93,9 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
 
 
 def _bootstrap_address(status: NcclStatus) -> str:
-    """An older library doesn't tell. But NCCL keeps several listeners there for each communicator."""
+    """Return the address at which a rank's NCCL bootstraps. An older library does not report it; then use the
+    address with the most listeners, since NCCL keeps several there for each communicator.
+    """
     if "address" in status:
         return str(status["address"])
     found = Counter(socket_peers.listening_addresses(status["pid"]))
@@ -87,7 +103,7 @@ def _bootstrap_address(status: NcclStatus) -> str:
 
 
 def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> BootstrapGroup:
-    settings, token, doors = settings_of(statuses[0]), secrets.token_hex(8), {}
+    settings, token, listeners = settings_of(statuses[0]), secrets.token_hex(8), {}
     allowed = settings.get("CWSNAP_NET_IFNAME") or settings.get("NCCL_SOCKET_IFNAME") or _DEFAULT_NIC_FILTER
     with netns.network_of(statuses[0]["pid"]):
         wanted = {"": address}
@@ -97,29 +113,29 @@ def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> B
                 wanted[nic] = of_family[0]
         for nic, one in wanted.items():
             with suppress(OSError):
-                door = stack.enter_context(_socket(one))
-                door.bind((one, 0))
-                door.listen()
-                door.setblocking(False)
-                doors[nic] = door
+                listener = stack.enter_context(_socket(one))
+                listener.bind((one, 0))
+                listener.listen()
+                listener.setblocking(False)
+                listeners[nic] = listener
     stop, stopped = map(stack.enter_context, socket.socketpair())
-    thread = threading.Thread(target=_serve, args=(list(doors.values()), token, stopped), daemon=True)
+    thread = threading.Thread(target=_serve, args=(list(listeners.values()), token, stopped), daemon=True)
     thread.start()
     stack.callback(thread.join)
     stack.callback(stop.shutdown, socket.SHUT_WR)
     return BootstrapGroup(
-        statuses, address, {nic: door.getsockname()[:2] for nic, door in doors.items()}, token
+        statuses, address, {nic: listener.getsockname()[:2] for nic, listener in listeners.items()}, token
     )
 
 
-def _serve(doors: Sequence[socket.socket], token: str, stopped: socket.socket) -> None:
+def _serve(listeners: Sequence[socket.socket], token: str, stopped: socket.socket) -> None:
     waiting = select.poll()
-    for one in (*doors, stopped):
+    for one in (*listeners, stopped):
         waiting.register(one, select.POLLIN)
     while stopped.fileno() not in dict(waiting.poll()):
-        for door in doors:
-            with suppress(OSError), door.accept()[0] as call:
-                call.send(token.encode())
+        for listener in listeners:
+            with suppress(OSError), listener.accept()[0] as connection:
+                connection.send(token.encode())
 
 
 def _socket(address: str) -> socket.socket:

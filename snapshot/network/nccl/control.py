@@ -1,4 +1,6 @@
-"""Commanding libcwnccl.so in the processes of a tree (docs/internals/nccl-library.md)."""
+"""Sends commands to libcwnccl.so, our wrapper of NCCL, in the processes of a tree
+(docs/internals/nccl-library.md).
+"""
 
 from __future__ import annotations
 
@@ -30,13 +32,13 @@ _FIELDS = {
     "verbs": bool,
 }
 _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": str}
-"""An older library has none of them."""
+"""The fields of a status that older versions of the library lack."""
 POLL_SECONDS = 0.01
 _LONGEST_POLL_SECONDS = 0.2
 
 
 class NcclFailedError(CwError):
-    """NCCL's communicators in process {pid} could not be taken down: {why}
+    """NCCL's communicators in process {pid} could not be destroyed for the take: {why}
 
     Fix: see the job's log, with NCCL_DEBUG=WARN; then take again. If a rank has exited, stop the job and
     restore its last snapshot.
@@ -47,9 +49,10 @@ class NcclFailedError(CwError):
 
 
 def validate_status(answer: NcclStatus) -> NcclStatus:
-    """A job can answer anything, and parts of its answer go into commands to other processes.
+    """Validate a process's answer, and return its known fields. A job can answer anything, and parts of its
+    answer go into commands to other processes.
 
-    :raises ValueError: it is no status of ours.
+    :raises ValueError: the answer is not a status of libcwnccl.so.
     """
     fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
     with suppress(AttributeError, KeyError, TypeError):
@@ -70,7 +73,9 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
 
 
 def settings_of(status: NcclStatus) -> Mapping[str, str]:
-    """NCCL's variables in a process. An older library doesn't tell: then those that it started with."""
+    """Return NCCL's environment variables in a process. An older library does not report them: then return
+    those that the process started with.
+    """
     if "settings" in status:
         return dict(status["settings"])
     with suppress(OSError):
@@ -80,7 +85,7 @@ def settings_of(status: NcclStatus) -> Mapping[str, str]:
 
 
 class NcclRanks:
-    """Those of some processes that have made a communicator through our library."""
+    """The processes among `pids` that have created an NCCL communicator through our library."""
 
     def __init__(self, pids: Iterable[int]) -> None:
         # Parents come first. A child that has just been forked still holds its parent's socket.
@@ -91,7 +96,8 @@ class NcclRanks:
         self.pids = list(owners.values())
 
     def send(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[NcclStatus]:
-        """Send a command to all, each with its own NAME=VALUE words.
+        """Send a command to each process, followed by that process's `values` as NAME=VALUE words, and return
+        the statuses.
 
         :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
         """
@@ -101,12 +107,14 @@ class NcclRanks:
         ]
 
     def try_send(self, command: str) -> list[NcclStatus]:
-        """As :meth:`send`, but one that fails has the state `silent`, or `gone` if it has exited."""
+        """Like :meth:`send`, but never raise: a process that fails gets the state `silent`, or `gone` if it
+        has exited.
+        """
         return [_try_request(pid, command) for pid in self.pids]
 
     @contextmanager
     def lease_renewed(self, every: timedelta) -> Iterator[None]:
-        """Keep their lease from running out."""
+        """Keep renewing the lease with which the ranks are paused, until the block ends."""
         over = threading.Event()
 
         def renew() -> None:
@@ -122,7 +130,9 @@ class NcclRanks:
             thread.join()
 
     def resume(self, limit: timedelta) -> list[NcclStatus]:
-        """Let all continue, with new communicators if need be. Returns the statuses of those that don't."""
+        """Let all ranks continue, with new communicators if need be. Returns the statuses of those that don't
+        run within `limit`.
+        """
         left: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
         for _ in polls(limit):
             left = [s for old in left if (s := _try_request(old["pid"], "resume"))["state"] != "running"]
@@ -134,7 +144,7 @@ class NcclRanks:
     def readdress(
         self, own: Mapping[str, str], peers: Mapping[str, str], endpoints: Mapping[str, str]
     ) -> None:
-        """After a restore: tell NCCL and our net plugin where they and their peers are now.
+        """Tell NCCL and our net plugin the new addresses of their node and their peers, after a restore.
 
         The tables are those of an :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
         """
@@ -157,7 +167,9 @@ def describe_statuses(statuses: Iterable[NcclStatus]) -> list[str]:
 
 
 def polls(limit: timedelta) -> Iterator[None]:
-    """Paces a loop until the limit. A long wait costs few questions, and is overslept by at most a tenth."""
+    """Yield once for each poll until `limit` has passed. The interval grows to a tenth of the time waited, so
+    that a long wait costs few polls.
+    """
     begun = time.monotonic()
     yield
     while (waited := time.monotonic() - begun) < limit.total_seconds():

@@ -1,4 +1,5 @@
-"""Talking to the net plugin in a process (docs/internals/net-plugin.md), or with `kind` "nccl" to libcwnccl.
+"""Sends commands to our NCCL net plugin in a process (docs/internals/net-plugin.md), or with `kind` "nccl" to
+libcwnccl.so.
 
 Its control socket has a name in the network namespace of the process, and is found through the process's
 descriptors: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job
@@ -27,7 +28,7 @@ _ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{
 """Flags, inode, name and kind in /proc/net/unix (proc_net(5)), where other names may hold any bytes."""
 _LISTENS = b"00010000"
 _MAX_ANSWER_BYTES = 4 << 20
-"""Size limit of an answer in bytes: about 30,000 lanes."""
+"""The size limit of an answer in bytes, enough for about 30,000 lanes (a lane is one path to a peer)."""
 _MAX_ANSWER_DEPTH = 8
 _UCRED = struct.Struct("iII")
 
@@ -44,20 +45,22 @@ class PluginSilentError(CwError):
 class PluginRefusedError(CwError):
     """The net plugin of process {pid} refused "{line}": {why}
 
-    Fix: see the reason.
+    Fix: remove the cause that the plugin names, and try again. The job's log has more with NCCL_DEBUG=WARN.
     """
 
     code = "plugin-refused"
 
 
 def control_socket(pid: int, kind: str = "net") -> str | None:
-    """The name of a process's control socket; None if it does not use the plugin, or is gone."""
+    """Return the name of a process's control socket; None if the process does not use the plugin, or has
+    exited.
+    """
     found = _find(pid, kind)
     return found[1] if found else None
 
 
 def _find(pid: int, kind: str) -> tuple[str, str] | None:
-    """Inode and name of a process's control socket."""
+    """Return the inode and name of a process's control socket, or None."""
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
         if rows := [row for row in rows if row[3].decode() == kind]:
@@ -69,7 +72,7 @@ def _find(pid: int, kind: str) -> tuple[str, str] | None:
 
 
 def _sockets(pid: int) -> Iterator[str]:
-    """Inodes of the sockets that a process holds."""
+    """Yield the inodes of the sockets that a process holds."""
     folder = Path(f"/proc/{pid}/fd")
     for number in os.listdir(folder):
         with suppress(OSError):
@@ -81,7 +84,7 @@ def _sockets(pid: int) -> Iterator[str]:
 def request(
     pid: int, line: str, patience: timedelta = timedelta(seconds=5), *, kind: str = "net"
 ) -> dict[str, Any] | None:
-    """Send one command to the plugin of a process; None when it has none.
+    """Send one command to the plugin in a process, and return its answer; None if the process has no plugin.
 
     :param patience: time limit for the whole answer.
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
@@ -141,7 +144,10 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
 
 
 def parse_answer(line: bytes) -> dict[str, Any]:
-    """:raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's."""
+    """Parse one line from the plugin as a JSON object.
+
+    :raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's.
+    """
     too_deep = ValueError(f"it sent JSON nested more than {_MAX_ANSWER_DEPTH} deep")
     try:
         answer = json.loads(line)

@@ -1,4 +1,4 @@
-"""Connections that a restored job makes later to addresses of its earlier allocation.
+"""Redirects the new connections that a restored job makes to addresses of its earlier allocation.
 
 We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So an nftables table on the job's
 node redirects old addresses to new ones. Established connections already use new addresses, because their
@@ -26,7 +26,7 @@ VIEW_CHAINS = {
     "as_sent": "filter hook output priority 1",
     "as_answered": "filter hook input priority -1",
 }
-"""The hooks for :func:`view_rules`."""
+"""The netfilter hook of each chain that :func:`view_rules` fills."""
 
 
 class TranslationFailedError(CwError):
@@ -40,7 +40,8 @@ class TranslationFailedError(CwError):
 
 
 def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
-    """Rules, by chain, that give redirected connections their sockets' addresses at priority 0.
+    """Return rules, by chain, that make redirected packets show their socket's addresses at netfilter
+    priority 0.
 
     criu's lock matches those addresses there (criu/netfilter.c). Without these rules it would miss, and a
     dumped socket would go on acknowledging data that is not in its image.
@@ -56,22 +57,28 @@ def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
 
 
 def port_rule(ip: str, port: Redirect) -> str:
-    """The rule that redirects new connections to one port, but none that conntrack picks up midstream."""
+    """Return the rule that redirects new connections to one port, but none that conntrack picks up
+    midstream.
+    """
     match = "tcp flags & (syn | ack) == syn tcp" if port.kind == "tcp" else "udp"
     old, new = ipaddress.ip_address(port.address), ipaddress.ip_address(port.to)
     return f"{ip} daddr {old} {match} dport {port.port:d} dnat {ip} to {new}"
 
 
-def rules(name: str, leads: Mapping[str, str]) -> str:
-    """The nft commands that recreate the table; pure. With nothing to translate they delete it.
+def rules(name: str, targets: Mapping[str, str]) -> str:
+    """Return the nft commands that recreate the table. With nothing to translate, they delete it.
 
-    :param leads: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
+    :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
     """
     lines = []
     pairs = [
-        (ipaddress.ip_address(old), ipaddress.ip_address(new)) for old, new in leads.items() if " " not in old
+        (ipaddress.ip_address(old), ipaddress.ip_address(new))
+        for old, new in targets.items()
+        if " " not in old
     ]
-    ports = [Redirect(w[0], w[1], int(w[2]), new) for old, new in leads.items() if len(w := old.split()) == 3]
+    ports = [
+        Redirect(w[0], w[1], int(w[2]), new) for old, new in targets.items() if len(w := old.split()) == 3
+    ]
     for ip, version in (("ip", 4), ("ip6", 6)):
         table = f"{ip} {name}"
         lines += [f"add table {table}", f"delete table {table}"]
@@ -99,12 +106,14 @@ _PREFIX = "cw-snapshot-"
 
 
 def table_name(job: str) -> str:
-    """A job's table name, shared by its trees on a node. It is valid for nft and unique to the job."""
+    """Return the name of a job's table, which its trees on a node share. It is valid for nft and unique to
+    the job.
+    """
     return _PREFIX + job.encode().hex()
 
 
 def jobs_with_tables() -> list[str]:
-    """The jobs for which our network namespace has a table."""
+    """Return the names of the jobs for which our network namespace has a table."""
     names = {name for _, name in nft.tables() if name.startswith(_PREFIX)}
     found = []
     for name in sorted(names):
@@ -113,14 +122,14 @@ def jobs_with_tables() -> list[str]:
     return found
 
 
-def install(name: str, leads: Mapping[str, str]) -> None:
+def install(name: str, targets: Mapping[str, str]) -> None:
     """Create the table in our network namespace, atomically replacing one from an earlier restore.
 
     :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
     """
     try:
-        nft.apply(rules(name, leads))
-        conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, leads) if w[0] == "udp"})
+        nft.apply(rules(name, targets))
+        conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, targets) if w[0] == "udp"})
     except (nft.NftError, conntrack.ConntrackError) as error:
         raise TranslationFailedError(why=error) from error
 

@@ -1,4 +1,6 @@
-"""Where a tree's connections really lead, after earlier moves and restores."""
+"""Finds the real remote addresses of a tree's connections, which NAT and earlier migrations and restores may
+hide.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from cw_snapshot.snapshot.network.translation.route_records import Flow
 _KINDS: dict[int, str] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _PROTOCOLS = {kind: number for number, kind in _KINDS.items()}
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
-"""include/net/tcp_states.h."""
+"""The names of TCP states by their numbers (include/net/tcp_states.h)."""
 
 
 class UntraceableConnectionError(CwError):
@@ -34,14 +36,17 @@ class UntraceableConnectionError(CwError):
 
 
 def conntrack_ends(flow: Flow) -> conntrack.Endpoints:
-    """The source and destination of its outgoing packets."""
+    """Return the source and destination of a connection's outgoing packets, in the form that
+    conntrack uses.
+    """
     return ip_address(flow.local), flow.local_port, ip_address(flow.remote), flow.remote_port
 
 
 def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
-    """A socket's connection as it is beyond this node's NAT; with `incoming`, the other way round.
+    """Return a socket's connection as it appears outside this node's NAT. With `incoming`, translate from
+    outside to the socket's view.
 
-    :raises UntraceableConnectionError: the kernel does not tell.
+    :raises UntraceableConnectionError: conntrack can't be queried for it.
     """
     try:
         if incoming:
@@ -54,17 +59,17 @@ def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
 
 
 class AddressResolver:
-    """Resolves the connections of the tree that a process belongs to."""
+    """Finds the real remote addresses for the connections of the tree that a process belongs to."""
 
     def __init__(self, pid: int) -> None:
         record = route_records.of_process(pid)
         self.translates = not record.empty
-        """Whether a move has left the tree with a table."""
+        """Whether the tree has a translation table from an earlier migration."""
         self._flows = dict(record.flows)
         self._aliases = {alias[:3]: alias.to for alias in record.aliases}
 
     def remote(self, flow: Flow) -> str:
-        """The address to which a socket's packets really go."""
+        """Return the address to which a socket's packets really go."""
         if flow in self._flows:
             return self._flows[flow]
         beyond = across_nat(flow)
@@ -73,24 +78,30 @@ class AddressResolver:
         return self._aliases.get((flow.kind, remote, flow.remote_port), remote)
 
 
-def flow_of(told: Mapping[str, Any]) -> Flow:
-    """Parse a TCP or UDP socket of :func:`rewrite_to_real`. Without a peer, its remote port is 0."""
-    local, _, local_port = told["local"].rpartition(":")
-    remote, _, remote_port = told["remote"].rpartition(":")
-    return Flow(told["kind"], local, int(local_port), remote, int(remote_port or 0))
+def flow_of(summary: Mapping[str, Any]) -> Flow:
+    """Parse a TCP or UDP socket as :func:`rewrite_to_real` returns it. Without a peer, its remote
+    port is 0.
+    """
+    local, _, local_port = summary["local"].rpartition(":")
+    remote, _, remote_port = summary["remote"].rpartition(":")
+    return Flow(summary["kind"], local, int(local_port), remote, int(remote_port or 0))
 
 
 def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
-    """A running tree's sockets, in the form of :func:`rewrite_to_real`, with their real remote addresses."""
-    wire, found = AddressResolver(root_pid), [dict(told) for told in sockets]
-    for told in found:
-        if told["kind"] in _PROTOCOLS and (flow := flow_of(told)).remote_port:
-            told["remote"] = f"{wire.remote(flow)}:{flow.remote_port}"
+    """Return a running tree's sockets with their real remote addresses, in the same form as
+    :func:`rewrite_to_real`.
+    """
+    resolver, found = AddressResolver(root_pid), [dict(summary) for summary in sockets]
+    for summary in found:
+        if summary["kind"] in _PROTOCOLS and (flow := flow_of(summary)).remote_port:
+            summary["remote"] = f"{resolver.remote(flow)}:{flow.remote_port}"
     return found
 
 
 def original_images(folder: Path) -> Path:
-    """The folder in which :func:`rewrite_to_real` keeps the original files.img if it changes anything."""
+    """Return the folder in which :func:`rewrite_to_real` keeps the original files.img if it changes
+    anything.
+    """
     return folder.with_name(f"{folder.name}.as-dumped")
 
 
@@ -100,22 +111,22 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     :returns: its TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
     :raises UntraceableConnectionError: nothing changed.
     """
-    wire, found, changed = AddressResolver(root_pid), [], False
+    resolver, found, changed = AddressResolver(root_pid), [], False
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for isk in (entry.isk for entry in entries if entry.HasField("isk")):
         local, seen = from_words(isk.src_addr), from_words(isk.dst_addr)
         if local is None or (kind := _KINDS.get(isk.proto)) is None:
             continue
         state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""
-        told = {"kind": kind, "state": state, "local": f"{unmapped(local)}:{isk.src_port}", "remote": ""}
+        summary = {"kind": kind, "state": state, "local": f"{unmapped(local)}:{isk.src_port}", "remote": ""}
         if seen is not None and isk.dst_port:
             flow = Flow(kind, str(unmapped(local)), isk.src_port, str(unmapped(seen)), isk.dst_port)
-            real = wire.remote(flow)
-            told["remote"] = f"{real}:{isk.dst_port}"
+            real = resolver.remote(flow)
+            summary["remote"] = f"{real}:{isk.dst_port}"
             if real != flow.remote:
                 isk.dst_addr[:] = to_words(ip_address(real if unmapped(seen) == seen else f"::ffff:{real}"))
                 changed = True
-        found.append(told)
+        found.append(summary)
     if changed:
         original_images(folder).mkdir(mode=0o700, exist_ok=True)
         shutil.copy(folder / "files.img", original_images(folder))
@@ -124,6 +135,8 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
 
 
 def rewrite_if_migrated(folder: Path, root_pid: int) -> None:
-    """Give a take's images real addresses if the job has moved, so that no restore needs its history."""
+    """Write the real addresses into a take's images if the job has migrated, so that no restore needs its
+    history.
+    """
     if AddressResolver(root_pid).translates:
         rewrite_to_real(folder, root_pid)

@@ -1,4 +1,6 @@
-"""Starting and talking to cw-routes (criu_cow_c/tools/routes.c), which holds one tree's tables."""
+"""Starts and commands cw-routes (criu_cow_c/routes.c), the process that owns one tree's address translation
+tables.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,13 @@ from cw_snapshot.snapshot.network.translation import route_records, route_rules
 from cw_snapshot.snapshot.network.translation.route_records import RouteRecord
 
 _ANSWER_SECONDS = 15
-"""Longer than cw-routes waits for another client."""
+"""How long we wait for cw-routes to answer. It is longer than cw-routes waits for another client."""
 
 
 class RouteHolder:
-    """The holder for a tree's folder, which the caller has locked. Raises OSError and NftError."""
+    """Controls the cw-routes process for one tree's folder, which the caller has locked. Methods raise
+    OSError and NftError.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -38,7 +42,7 @@ class RouteHolder:
         return True
 
     def start(self) -> None:
-        """Start it unless it runs."""
+        """Start cw-routes, unless it is running already."""
         if self.is_running():
             return
         self._socket.unlink(missing_ok=True)
@@ -58,7 +62,7 @@ class RouteHolder:
             raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
 
     def _send(self, commands: str) -> bool:
-        """Whether it has applied them."""
+        """Send nft commands to cw-routes, and return whether it has applied them."""
         with suppress(FileNotFoundError, ConnectionError), socket.socket(socket.AF_UNIX) as client:
             client.settimeout(_ANSWER_SECONDS)
             client.connect(str(self._socket))
@@ -75,7 +79,9 @@ class RouteHolder:
             nft.apply(plain)
 
     def repair(self, record: RouteRecord) -> None:
-        """Bring back a holder that was killed or a table that was flushed, without touching the other."""
+        """Restart cw-routes if it was killed, and recreate the plain table if it was flushed, without
+        touching what still works.
+        """
         if not self.is_running():
             self.start()
             self._send(route_rules.rules(self._owned, record, owned=True))
@@ -83,7 +89,7 @@ class RouteHolder:
             nft.apply(route_rules.rules(self.table, record))
 
     def remove(self) -> None:
-        """Remove the tables, the holder and the folder."""
+        """Remove both tables, end cw-routes, and delete the folder."""
         self.install(RouteRecord())
         self._send("")
         shutil.rmtree(self._folder, ignore_errors=True)

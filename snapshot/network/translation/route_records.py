@@ -1,7 +1,7 @@
-"""What each tree on this node has in its translation tables (docs/internals/routes.md).
+"""Stores what each tree on this node has in its address translation tables (docs/internals/routes.md).
 
-A socket's local address is always real. Its remote address is the one it has *seen*; after a move the one on
-the *wire* differs. Addresses are text, IPv4 ones never inside IPv6.
+A socket's local address is always real. Its remote address is the one that the socket sees; after the peer
+has migrated, the real one in the packets differs. Addresses are text, IPv4 ones never inside IPv6.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import nft
 
 RECORDS_FOLDER = Path("/run/cw-snapshot-routes")
-"""One folder for each tree: NETWORK-INIT-STARTTIME. Like the tables, it does not outlive a boot."""
+"""Holds one folder for each tree, named NETWORK-INIT-STARTTIME. Like the tables, it does not outlive a
+reboot.
+"""
 
 
 class Flow(NamedTuple):
@@ -29,7 +31,7 @@ class Flow(NamedTuple):
     remote_port: int
 
     def to(self, remote: str) -> Flow:
-        """The same with another remote address."""
+        """Return this connection with another remote address."""
         return self._replace(remote=remote)
 
 
@@ -44,20 +46,22 @@ class Redirect(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RouteRecord:
-    """Everything from which a tree's tables are made."""
+    """Everything from which a tree's address translation tables are generated."""
 
     flows: tuple[tuple[Flow, str], ...] = ()
-    """Connections as seen, and their remote address on the wire."""
+    """The translated connections: each as its socket sees it, and its real remote address."""
     aliases: tuple[Redirect, ...] = ()
     """UDP ports, translated in both directions without state."""
     redirects: tuple[Redirect, ...] = ()
-    """For new connections, by destination NAT."""
+    """The ports to which new connections are redirected, by destination NAT."""
     retired: tuple[str, ...] = ()
     """Addresses that are no longer redirected, though connections that were may live on."""
     here: tuple[str, ...] = ()
     """This node's addresses."""
     fenced: tuple[tuple[Flow, str, str], ...] = ()
-    """Connections as seen, with their real address before and after a move that is not yet decided."""
+    """The connections whose packets are dropped during an undecided migration: each as its socket sees it,
+    with its real remote address before and after.
+    """
 
     @property
     def empty(self) -> bool:
@@ -68,19 +72,19 @@ class RouteRecord:
         return {"version": 1, **{part.name: getattr(self, part.name) for part in fields(self)}}
 
     @classmethod
-    def from_json(cls, told: dict[str, Any]) -> RouteRecord:
+    def from_json(cls, document: dict[str, Any]) -> RouteRecord:
         return cls(
-            tuple((Flow(*flow), wire) for flow, wire in told["flows"]),
-            tuple(Redirect(*each) for each in told["aliases"]),
-            tuple(Redirect(*each) for each in told["redirects"]),
-            tuple(told["retired"]),
-            tuple(told["here"]),
-            tuple((Flow(*flow), old, new) for flow, old, new in told["fenced"]),
+            tuple((Flow(*flow), wire) for flow, wire in document["flows"]),
+            tuple(Redirect(*each) for each in document["aliases"]),
+            tuple(Redirect(*each) for each in document["redirects"]),
+            tuple(document["retired"]),
+            tuple(document["here"]),
+            tuple((Flow(*flow), old, new) for flow, old, new in document["fenced"]),
         )
 
 
 def folder_of(init: int) -> Path | None:
-    """The folder for the tree below a cw-init; None if that has exited."""
+    """Return the folder for the tree below the cw-init with this pid; None if that process has exited."""
     with suppress(procfs.ProcessGoneError):
         if (stat := procfs.read_stat(init)).state not in "ZX":
             return RECORDS_FOLDER / f"{nft.network_namespace()}-{init}-{stat.starttime}"
@@ -88,22 +92,22 @@ def folder_of(init: int) -> Path | None:
 
 
 def init_of(folder: Path) -> int:
-    """The pid of its tree's cw-init."""
+    """Return the pid of the cw-init of the tree that a folder belongs to."""
     return int(folder.name.split("-")[1])
 
 
 def tree_is_alive(folder: Path) -> bool:
-    """Whether its tree does."""
+    """Return whether the tree that a folder belongs to is still running."""
     return folder_of(init_of(folder)) == folder
 
 
 def folders() -> list[Path]:
-    """Those of our network namespace."""
+    """Return the folders of all trees in our network namespace."""
     return sorted(RECORDS_FOLDER.glob(f"{nft.network_namespace()}-*"))
 
 
 def read(folder: Path) -> RouteRecord:
-    """A tree's record; empty if it has none."""
+    """Read a tree's record from its folder; the record is empty if there is none."""
     try:
         return RouteRecord.from_json(json.loads((folder / "record").read_bytes()))
     except FileNotFoundError:
@@ -117,7 +121,7 @@ def write(folder: Path, record: RouteRecord) -> None:
 
 
 def of_process(pid: int) -> RouteRecord:
-    """The record of the tree that a process belongs to."""
+    """Return the record of the tree that a process belongs to; it is empty if there is none."""
     with suppress(procfs.ProcessGoneError):
         for folder in folders():
             if init_of(folder) in (pid, *procfs.ancestors(pid)) and tree_is_alive(folder):

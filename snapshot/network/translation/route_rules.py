@@ -1,4 +1,5 @@
-"""The nftables table for a tree's record (docs/internals/routes.md). Pure.
+"""Generates the nftables rules that translate a tree's addresses after a migration
+(docs/internals/routes.md). No I/O.
 
 At priority 0, where criu's lock and ours are, every packet has the addresses that its socket sees. Several
 tables may know a connection, and one connection's real address may be another's old one. So the first table
@@ -31,16 +32,16 @@ _CHAINS = {
 """The hook and first rule of each chain."""
 
 _Key = tuple[str | int, ...]
-"""Addresses and ports, alternating."""
+"""The key of an nft set or map: addresses and ports, alternating."""
 
 
 def removal(name: str, *, owned: bool = False) -> str:
-    """The nft commands that delete a table if it exists."""
+    """Return the nft commands that delete a table if it exists."""
     return f"add table inet {name}{' { flags owner ; }' if owned else ''}\ndelete table inet {name}\n"
 
 
 def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
-    """The nft commands that recreate the table, or delete it if the record is empty.
+    """Return the nft commands that recreate the table, or delete it if the record is empty.
 
     :param owned: only the process that applies them can change or flush it (Linux 5.12, nft 0.9.9).
     """
@@ -57,14 +58,16 @@ def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
 
 
 def probe_rules(name: str) -> str:
-    """Commands that change nothing, but load the kernel modules that a table needs or fail without them."""
+    """Return nft commands that change nothing, but load the kernel modules that a table needs, or fail
+    without them.
+    """
     old, new = "192.0.2.1", "192.0.2.2"  # RFC 5737
     record = RouteRecord(((Flow("tcp", old, 1, old, 1), new),), redirects=(Redirect("tcp", old, 1, new),))
     return rules(name, record) + f"delete table inet {name}\n"
 
 
 class _FamilyRules:
-    """Makes the sets of one IP version, and adds its rules to `chains`."""
+    """Builds the nft sets for one IP version, and adds that version's rules to `chains`."""
 
     def __init__(self, version: int, record: RouteRecord, chains: dict[str, list[str]]) -> None:
         self._version, self._record, self._chains = version, record, chains

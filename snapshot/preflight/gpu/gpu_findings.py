@@ -40,7 +40,7 @@ _NON_CUDA_FIX = (
     "with `spawn` or `forkserver`"
 )
 _COPY_BYTES_PER_SECOND = 1e9
-"""The slowest rate that users report."""
+"""The slowest rate that users report for copying GPU memory to the host."""
 _BYTES_PER_TABLE_BYTE = 512
 """A 4 KiB page has an entry of 8 bytes, in the process and again in its shadow."""
 
@@ -50,9 +50,9 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0) -> list[Finding]:
-    """Findings about known failures of processes that use GPUs.
+    """Return findings about uses of GPUs that are known to break a take.
 
-    :param gpus: the job's own, with its own memory.
+    :param gpus: the job's GPUs, each with the memory that the job uses on it.
     :param rewritable: bytes of host memory that the job may rewrite while its snapshot is stored.
     """
     pids = CudaBackend.find(facts)
@@ -93,14 +93,15 @@ def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable
 
 
 def check_driver() -> Iterator[Finding]:
-    """Check whether the driver can checkpoint at all."""
+    """Yield a refusal if the GPU driver can't checkpoint processes at all."""
     why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
     if why:
         yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
 
 
 def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]) -> list[Finding]:
-    """Findings about device files that the driver won't close, because it does not know these processes.
+    """Return a refusal for each process that has GPU device files open without using CUDA. The driver won't
+    close those files, because it does not know the process.
 
     :param pids: processes that have a GPU open but don't use CUDA.
     """
@@ -133,7 +134,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             "nccl",
             "the job has an NCCL communicator, which no driver can checkpoint",
             f"{who} {evidence[0]}",
-            "start the job with `cw-snapshot run --gpu`, whose library takes communicators down. That needs "
+            "start the job with `cw-snapshot run --gpu`, whose library recreates communicators. That needs "
             "NCCL as a shared library, and agents of this version",
         )
     environment = _environment(one.member.pid)
@@ -156,7 +157,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             f"{who} {ipc[0]}",
             "don't pass CUDA tensors to other processes",
         )
-    # Each context has one of its own.
+    # Each CUDA context maps this device once.
     if (mapped := sum(m.name == _UVM for m in one.mappings)) > (contexts := _contexts(one, gpus)):
         yield _refuse(
             "managed-memory",
@@ -167,22 +168,26 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
 
 
 def _contexts(one: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
-    """On how many GPUs a process works. The files only give a bound: CUDA opens idle GPUs too."""
+    """Return on how many GPUs a process works. Its open files only give an upper bound: CUDA opens idle GPUs
+    too.
+    """
     if any(gpu.pids for gpu in gpus):
         return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
     return max(1, len(set(filter(_ONE_GPU.fullmatch, one.files))))
 
 
 def _environment(pid: int) -> dict[str, str]:
-    """The environment that a process started with."""
+    """Return the environment that a process started with."""
     words = describe.read_proc_strings(procfs.PROC / str(pid) / "environ")
     return dict(word.split("=", 1) for word in words if "=" in word)
 
 
 def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
-    """torch kills a process whose watchdog makes no progress, and in a take none of its threads does."""
-    told = environment.get(_HEARTBEAT, "")
-    limit = int(told) if told.isdigit() else _HEARTBEAT_SECONDS
+    """Warn if the pause may exceed one of torch's timeouts. torch kills a process whose watchdog makes no
+    progress, and no thread does in a pause.
+    """
+    value = environment.get(_HEARTBEAT, "")
+    limit = int(value) if value.isdigit() else _HEARTBEAT_SECONDS
     pause = 2 * copied / _COPY_BYTES_PER_SECOND
     if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
         yield Finding(
@@ -203,7 +208,9 @@ def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
 
 
 def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
-    """A server has memory on its clients' GPUs, so a job that is alone on its own is no client."""
+    """Return whether an MPS server may have the job as a client. A server has memory on its clients' GPUs, so
+    a job that is alone on its GPUs is no client.
+    """
     doubtful = [gpu for gpu in gpus if gpu.pids is None or (gpu.pids and gpu.shared)]
     return bool(doubtful) and any(
         gpu.uuid == its.uuid for its in may_open([server], CudaBackend.inventory()) for gpu in doubtful
@@ -213,7 +220,8 @@ def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
 def mps_server(
     clients: Sequence[int], processes: Path = procfs.PROC, serves: Callable[[int], bool] = bool
 ) -> int | None:
-    """Pid of an MPS server, or of the daemon that starts one. We can't see which processes are its clients.
+    """Return the pid of an MPS server, or of the daemon that starts one; else None. We can't see which
+    processes are its clients.
 
     :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
     :param serves: whether the server with this pid may have the job among its clients.
@@ -234,8 +242,9 @@ def mps_server(
 
 
 def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
-    """Whether the GPU memory fits into the host's. The driver copies all of it into the processes at once;
-    their shadows share that copy, and free it as it is stored."""
+    """Check whether the job's GPU memory fits into host memory. The driver copies all of it into the
+    processes at once; their shadows share that copy, and free it as it is stored.
+    """
     needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
     left = min(group.headroom - reserve(group) for group in groups)
     evidence = f"up to {needed >> 20} MiB are needed, {left >> 20} MiB are left"

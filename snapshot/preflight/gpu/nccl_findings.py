@@ -1,4 +1,6 @@
-"""Findings about a job whose communicators libcwnccl.so takes down: before that, and as proof afterwards."""
+"""Checks a job before libcwnccl.so destroys its NCCL communicators for a take, and verifies afterwards that
+nothing of them is left.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,13 @@ from cw_snapshot.snapshot.preflight.job import socket_findings
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
 _CONNECTIONS = "too-many-connections"
 _STAYING_THREADS = ("NCCL BootstrapR", "NCCL IbAsync")
-"""The root of a new unique id (NCCL's bootstrap.cc), and the thread that waits for a device's events
-(transport/net_ib), which our verbs library keeps away from the device."""
-_BYPASS_FIX = "a library may reach NCCL past libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
+"""NCCL's threads that may outlive the communicators: the root of a new unique id (NCCL's bootstrap.cc), and
+the thread that waits for a device's events (transport/net_ib), which our verbs library keeps away from the
+device.
+"""
+_BYPASS_FIX = (
+    "a library may call NCCL without going through libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
+)
 _LEFTOVERS = {
     "/dev/shm/nccl-": ("nccl", "NCCL's shared memory is still in use", _BYPASS_FIX),
     "/dev/shm/cuda.shm.": (
@@ -37,7 +43,9 @@ _LEFTOVERS = {
 
 
 def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus]) -> list[Finding]:
-    """A tree's findings without those that should go with its communicators, and with the library's own."""
+    """Return a tree's findings without those that destroying its communicators will resolve, and with the
+    refusals that libcwnccl.so reports.
+    """
     going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
 
     def goes(finding: Finding) -> bool:
@@ -59,8 +67,11 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
 
 
 def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
-    """:param avoided: the paths that are dead.
-    :param unchecked: the members whose agents can't test theirs."""
+    """Yield warnings about NCCL's bootstrap NIC.
+
+    :param avoided: the network paths that are down.
+    :param unchecked: the nodes whose agents are too old to test their paths.
+    """
     if avoided:
         what = "NCCL's first NIC does not connect all nodes, so its ranks meet over another"
         yield Finding("nccl-nic", Severity.WARNING, what, "; ".join(avoided), "repair the link")
@@ -70,7 +81,7 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
 
 
 def after_teardown(tree: Tree) -> list[Finding]:
-    """Refusals for all that should have gone with the communicators."""
+    """Return a refusal for each file, thread or connection that should have gone with the communicators."""
     facts = forks.wait_for_forked_children(tree)
     found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
     for one in facts:

@@ -14,15 +14,16 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus, settings_of
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
-"""With its last communicator it unloads the net plugin, and then knows only the usual name (plugin/net.cc).
-Tuners and profilers are looked up anew by their variables."""
+"""The NCCL releases that unload the net plugin with their last communicator, and afterwards look for it only
+under the default name (plugin/net.cc). Tuners and profilers are looked up anew by their variables.
+"""
 _UNLOADS_BY_DEFAULT = 22800
 _USUAL_PLUGIN = "libnccl-net.so"
 _RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
-"""VERSION_STRING in NCCL's init.cc."""
+"""Matches the version text in an NCCL library (VERSION_STRING in its init.cc)."""
 _BLOCK, _OVERLAP, _MAX_BLOCKS = 4 << 20, 64, 256
 _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
-"""How a value begins that NCCL reads as above 0 (strtoll(3))."""
+"""Matches the start of a value that NCCL reads as greater than 0 (strtoll(3))."""
 
 
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
@@ -53,7 +54,7 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
 
 
 def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
-    """The job has no NCCL yet whose version we could ask for."""
+    """Warn about NCCL settings when a job starts. NCCL is not loaded yet, so its version is unknown."""
     name = "NCCL_NET_PLUGIN_REF_COUNT"
     if _plugin_names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(
         environment.get(name, "")
@@ -73,9 +74,9 @@ def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
 def _lost_plugin(
     status: NcclStatus, settings: Mapping[str, str], releases: dict[tuple[str, int], int]
 ) -> str:
-    """The file of the net plugin that a process would lose, if any.
+    """Return the path of the net plugin that a process would lose with its last communicator, or "".
 
-    :param releases: of the NCCL files that were read, by device and inode.
+    :param releases: caches the release of each NCCL library that was read, by device and inode.
     """
     count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
     if _POSITIVE.match(count):
@@ -99,7 +100,7 @@ def _lost_plugin(
 
 
 def _plugin_names(variable: str) -> list[str]:
-    """Of the plugins in NCCL_NET_PLUGIN that NCCL would not find again."""
+    """Return the file names of the plugins in NCCL_NET_PLUGIN that NCCL would not find again."""
     named = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
     return [PurePosixPath(name).name for name in named]
 
@@ -110,7 +111,9 @@ def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
 
 
 def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Mapping[str, str]) -> str:
-    """The job or nccl.conf must have named a plugin that is loaded, unless it has the usual name too."""
+    """Return a loaded net plugin that lacks the default name, or "". The job or nccl.conf must have named it
+    after the process started.
+    """
     others = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
     for path in files:
         if not path.name.startswith("libnccl-net") or any(other.endswith(path.name) for other in others):
@@ -131,7 +134,7 @@ def _release_of(pid: int, mapping: procfs.Mapping) -> int:
 
 
 def release_in(library: BinaryIO) -> int:
-    """As ncclGetVersion counts; 0 if the file does not say."""
+    """Find the release in an NCCL library, numbered as by ncclGetVersion; 0 if the file does not say."""
     tail = b""
     for _ in range(_MAX_BLOCKS):
         if not (block := library.read(_BLOCK)):

@@ -1,4 +1,4 @@
-"""Whether there is room for what a take adds to a job: memory, tasks, and criu's images on a tmpfs."""
+"""Checks whether there is room for what a take adds to a job: memory, tasks, and criu's images on a tmpfs."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ _MIB = 1 << 20
 
 _PROCESS_IMAGE_BYTES = 256 << 10
 _THREAD_IMAGE_BYTES = 16 << 10
-"""core-TID.img with the extended registers."""
+"""The size of one thread's core-TID.img, with the extended registers."""
 _ENTRY_IMAGE_BYTES = 256
-"""A mapping or a descriptor in criu's images."""
+"""The size of one mapping or descriptor in criu's images."""
 _QUEUE_BYTES = 64 << 10
 """What a pipe or a socket may hold (pipe(7): the default capacity)."""
 _IMAGE_BASE_BYTES = 8 << 20
-"""The journal, the table of flags, criu's log."""
+"""The size of the files that every take writes: the journal, the table of mapping flags, and criu's log."""
 
 
 class NoRoomToCopyError(CwError):
@@ -48,20 +48,20 @@ class NoRoomToCopyError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class TakeOverhead:
-    """What a take of a tree adds, in bytes."""
+    """The memory and tmpfs space that a take of one tree needs, in bytes."""
 
     processes: int
     rewritable: int
     """Private memory: what the shadows cost when the job rewrites it all."""
     clone: int
-    """Charged immediately, during the stop, to the job's memory group: page tables, and pinned memory, which
+    """Charged immediately, during the pause, to the job's memory group: page tables, and pinned memory, which
     a fork copies (mm/memory.c, copy_present_page)."""
     images: int
-    """On the tmpfs of the work folder: shared memory, unlinked files and the skeleton."""
+    """The space needed on the work folder's tmpfs, for shared memory, deleted files and the skeleton."""
 
 
 def overhead(facts: TreeSize) -> TakeOverhead:
-    """Compute the needs from the facts of a running tree."""
+    """Estimate a take's overhead from the measured size of a running tree."""
     return TakeOverhead(
         processes=facts.processes,
         rewritable=facts.private_bytes,
@@ -76,7 +76,7 @@ def overhead(facts: TreeSize) -> TakeOverhead:
 
 
 def clone_bytes(tree: Tree) -> int:
-    """:attr:`TakeOverhead.clone` alone, which is quick to compute."""
+    """Compute only :attr:`TakeOverhead.clone`, which is quick."""
     total = 0
     for member in tree.living:
         with suppress(ProcessGoneError):
@@ -94,7 +94,7 @@ def require_room_for_copies(pids: Iterable[int]) -> None:
 
 
 def findings(tree: Tree, facts: TreeSize, *, goes_on: bool) -> Iterator[Finding]:
-    """Findings about a tree before it is stopped."""
+    """Yield findings about memory, pids and tmpfs space that a take of this running tree would lack."""
     pids = [member.pid for member in tree.living]
     need = overhead(facts)
     yield from check_memory(need, cgroups.memory_of(pids), goes_on=goes_on)
@@ -103,8 +103,9 @@ def findings(tree: Tree, facts: TreeSize, *, goes_on: bool) -> Iterator[Finding]
 
 
 def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: bool) -> Iterator[Finding]:
-    """A shadow costs what the job rewrites while it lives: at most its private memory. For groups with
-    memory.oom.group, see :mod:`shadow_budget`."""
+    """Warn if the shadows may not fit into the job's memory limit. A shadow costs what the job rewrites while
+    it lives: at most the job's private memory. For groups with memory.oom.group, see :mod:`.shadow_budget`.
+    """
     tight = min(groups, key=lambda group: group.headroom)
     if goes_on and not tight.kills_all and tight.headroom < need.rewritable:
         yield Finding(
@@ -127,7 +128,7 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
 
 
 def check_pids(need: TakeOverhead, groups: Sequence[PidsGroup]) -> Iterator[Finding]:
-    """If the clones don't fit, the pages are read during the pause."""
+    """Warn if pids.max leaves no room to fork the shadows. The pages are then read during the pause."""
     for group in groups:
         if group.limit - group.tasks < CLONES * need.processes:
             yield Finding(
@@ -141,7 +142,7 @@ def check_pids(need: TakeOverhead, groups: Sequence[PidsGroup]) -> Iterator[Find
 
 
 def check_image_space(need: TakeOverhead, tmpfs: int | None, available: int) -> Iterator[Finding]:
-    """The pause writes to a tmpfs, which must not fill up midway.
+    """Refuse if criu's images would not fit into the tmpfs, which must not fill up during the pause.
 
     :param tmpfs: bytes free there; None when it has no limit.
     """
@@ -158,6 +159,6 @@ def check_image_space(need: TakeOverhead, tmpfs: int | None, available: int) -> 
 
 
 def free_bytes(path: Path) -> int | None:
-    """Bytes free on a file system; None when it has no limit (size=0 of a tmpfs)."""
+    """Return the free bytes on a file system; None if it has no limit (a tmpfs with size=0)."""
     seen = os.statvfs(path)
     return seen.f_bavail * seen.f_frsize if seen.f_blocks else None

@@ -1,4 +1,6 @@
-"""The surroundings of a job that criu can't capture: namespaces, root folders, and parents that watch it."""
+"""Preflight checks of what criu can't capture around a job: namespaces, root folders, frozen cgroups, and
+parents that watch it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ _NAMESPACES = {
 _WAIT4, _WAITID = call_number("wait4"), call_number("waitid")
 # Flags of linux/wait.h.
 _WUNTRACED = 2
-"""WSTOPPED has the same value."""
+"""The flag with which a wait also returns for stopped children. waitid's WSTOPPED has the same value."""
 _P_PID = 1
 
 
@@ -38,7 +40,8 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
-    """Findings about the places of a tree's processes. Those that exit meanwhile are left out.
+    """Yield findings about the namespaces, cgroups and parent of a tree's processes. Those that exit
+    meanwhile are left out.
 
     :param contained: the tree is in a container, and we are outside.
     """
@@ -104,7 +107,9 @@ def _check_freezers(tree: Tree) -> Iterator[Finding]:
 
 
 def _check_seccomp(tree: Tree) -> Iterator[Finding]:
-    """criu suspends a filter only if a task has one, as those of `run` do; the shadow maker always does."""
+    """Report a seccomp filter on cw-snapshot itself, which keeps it from suspending the job's filters. criu
+    needs to only if a task has one, as those of `run` do; making shadows always needs to.
+    """
 
     def filtered(member: TreeProcess) -> bool:
         with suppress(ProcessGoneError):
@@ -140,7 +145,7 @@ def _check_init(root: TreeProcess) -> Iterator[Finding]:
 def _check_mounts(root: TreeProcess) -> Iterator[Finding]:
     parent = procfs.read_stat(root.pid).ppid
     others = {procfs.namespace(os.getpid(), "mnt")}
-    with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read vouches for nothing
+    with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read is ignored
         others.add(procfs.namespace(parent, "mnt"))
     if procfs.namespace(root.pid, "mnt") not in others:
         yield _refuse(
@@ -153,8 +158,9 @@ def _check_mounts(root: TreeProcess) -> Iterator[Finding]:
 
 
 def _check_parent(root: TreeProcess) -> Iterator[Finding]:
-    """If the job runs in the foreground of a shell with job control, the shell sees it stop and continues
-    without it."""
+    """Refuse a job whose parent waits for it to stop. A shell with job control would see its foreground job
+    stop, and continue without it.
+    """
     parent = procfs.read_stat(root.pid).ppid
     # When it waits for this very command, the job is not in its foreground.
     if not parent or parent in procfs.ancestors(os.getpid()):
@@ -175,8 +181,9 @@ def _check_parent(root: TreeProcess) -> Iterator[Finding]:
 
 
 def waits_for_stops(call: str, pids: set[int]) -> bool:
-    """Whether a blocked system call, as /proc/PID/syscall shows it, is one that returns when a child
-    with one of `pids` stops."""
+    """Return whether a blocked system call, as /proc/PID/syscall shows it, is one that returns when a child
+    with one of `pids` stops.
+    """
     words = call.split()
     if len(words) < 7 or not words[0].isdigit():
         return False  # it runs

@@ -1,4 +1,5 @@
-"""Reasons why this job can't be snapshotted, found from /proc before anything is stopped.
+"""Runs all preflight checks of a job: the reasons why it can't be taken, found from /proc before anything is
+stopped.
 
 Sources: research on process shapes with criu 4.1 and 4.2, and the upstream issues named beside
 each rule.
@@ -72,7 +73,7 @@ def check_job(
     goes_on: bool = True,
     container: Container | None = None,
 ) -> list[Finding]:
-    """All findings about a job, the worst first.
+    """Run every preflight check on a tree, and return the findings, the worst first.
 
     :param job: the job's size, as used for predictions.
     :param goes_on: the job will run while its shadows live (not with `--stop`).
@@ -123,7 +124,7 @@ def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
         if file.size > allowed:
             yield _refuse(
                 "file-in-memory",
-                f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be carried in "
+                f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be stored in "
                 "the snapshot",
                 f"{who} {file.where}",
                 "close it before the take, make it smaller, or keep it on a disk",
@@ -178,8 +179,8 @@ def _check_root(tree: Tree) -> Iterator[Finding]:
         )
     # Kernel threads have no memory; pid 1 holds the machine (or the container) together.
     status = procfs.status(tree.root.pid)
-    kernel_s = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
-    if tree.root.pid <= 2 or kernel_s == "1":
+    is_kernel_thread = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
+    if tree.root.pid <= 2 or is_kernel_thread == "1":
         yield _refuse(
             "not-a-job",
             "this is init or a kernel thread",
@@ -189,10 +190,11 @@ def _check_root(tree: Tree) -> Iterator[Finding]:
 
 
 def _check_main_threads(tree: Tree) -> Iterator[Finding]:
-    """Such a process has no files, memory and namespaces in /proc any more.
+    """Refuse processes whose main thread has exited while others run. /proc no longer shows their files,
+    memory and namespaces.
 
-    One that exits looks the same until its last thread has freed its memory, as a data loader's workers do in
-    each epoch. So it gets some time to end.
+    A process that is exiting looks the same until its last thread has freed its memory, as a data loader's
+    workers do in each epoch. So it gets some time to end.
     """
     deadline = time.monotonic() + _EXIT_TIMEOUT.total_seconds()
     for member in tree.living:

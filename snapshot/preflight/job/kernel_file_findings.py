@@ -1,4 +1,4 @@
-"""Findings about the files of /proc and /sys that a job holds."""
+"""Checks the files of /proc and /sys that a job holds, before and after the dump."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from cw_snapshot.snapshot.network.netns import network_of
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Before the pause: refusals about files that no node has any more."""
+    """Yield a refusal for each file of /sys that a process holds and that has been removed, so that no node
+    has it.
+    """
     with suppress(OSError, procfs.ProcessGoneError):
         paths = {f"fd {d.fd}": d.target for d in one.descriptors}
         paths["cwd"] = os.readlink(procfs.PROC / str(one.member.pid) / "cwd")
@@ -37,7 +39,9 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
 
 
 def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Finding]:
-    """What a restore would say in the job's own place. `pid` is its root."""
+    """Return a warning for each file of /proc or /sys that a restore would refuse even in the job's present
+    node and cgroup. `pid` is the job's root process.
+    """
     if open_files.KEY not in metadata:
         return []
     try:
@@ -45,7 +49,7 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
             node = LocalKernelView(root, privileges.owner_of(metadata, None), pid)
             found = restore.findings(decide(file, node) for file in open_files.from_metadata(metadata))
             procfs.read_stat(pid)
-    except (OSError, procfs.ProcessGoneError):  # the job has ended, and its place with it
+    except (OSError, procfs.ProcessGoneError):  # the job has ended, and its namespaces and cgroup with it
         return []
     what = "no restore could give the job a file of /proc or /sys that it holds"
     return [

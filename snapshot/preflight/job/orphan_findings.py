@@ -1,4 +1,4 @@
-"""Findings about helpers whose parent has exited, where they can't be taken with the job."""
+"""Checks for processes whose parent has exited, and that can't be taken with the job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ _FOREGROUND = "wait for it to exit, or start it in the foreground"
 
 
 def findings(tree: Tree) -> Iterator[Finding]:
-    """Before the pause."""
+    """Yield findings about orphans that have left the tree, or whose session criu can't rebuild. Call it
+    before the pause.
+    """
     yield from escaped_processes(tree)
     stats = {}
     for member in tree.members:
@@ -35,8 +37,10 @@ def findings(tree: Tree) -> Iterator[Finding]:
 
 
 def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat], root: ProcessStat) -> bool:
-    """A process inherits its session from its parent or from an ancestor that leads it. For the root's
-    children and the orphans, criu adds a leader (criu/pstree.c, prepare_pstree_ids)."""
+    """Return whether criu can restore a process into its session. A process inherits its session from its
+    parent or from an ancestor that leads it. For the root's children and the orphans, criu adds a leader
+    (criu/pstree.c, prepare_pstree_ids).
+    """
     session, parent = process.session, tree.get(process.ppid)
     if session == process.pid or parent is None or parent.pid == root.pid or parent.session == session:
         return True
@@ -46,8 +50,10 @@ def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat]
 
 
 def escaped_processes(tree: Tree) -> Iterator[Finding]:
-    """About a tree that is not the command of an init that we know. Its orphans can't be told from other
-    processes, unless they are still in a session or group that its root leads."""
+    """Yield a finding for each orphan that has left a tree which does not run under an init that we know.
+    Such orphans can only be recognized if they are still in a session or process group that the tree's root
+    leads.
+    """
     if tree.reaper or tree.root.ns_pid == 1:
         return
     root = tree.root.pid
@@ -68,7 +74,7 @@ def escaped_processes(tree: Tree) -> Iterator[Finding]:
 
 
 def after_dump(tree: Tree, folder: Path) -> list[Finding]:
-    """What preflight could not know. `folder` has criu's images."""
+    """Return the warnings about orphans that preflight could not know. `folder` has criu's images."""
     found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
     if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):
         what = "a child of the job's root is in a session that the root has left, which criu can't restore"

@@ -1,4 +1,4 @@
-"""Preflight's rule about files that the job only reads, while another process has them open for writing."""
+"""Preflight check for files that the job only reads, while another process has them open for writing."""
 
 from __future__ import annotations
 
@@ -18,11 +18,15 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
-"""Network file systems refuse leases for other reasons, too."""
+"""The file systems on which a refused lease means a writer. Network file systems refuse leases for other
+reasons too.
+"""
 
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Warnings: a restore needs such a file as it was at the take."""
+    """Yield a warning for each file that the job reads and another process can write: a restore needs it
+    unchanged.
+    """
     read: dict[str, tuple[ProcessInfo, Path]] = {}
     written = set()
     for process in facts:
@@ -47,7 +51,9 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def _files(process: ProcessInfo) -> Iterator[tuple[str, Path]]:
-    """What a restore compares, but for programs and libraries."""
+    """Yield the path and /proc link of each file of a process that a restore compares, except programs and
+    libraries.
+    """
     base = procfs.PROC / str(process.member.pid)
     code = {m.name for m in process.mappings if "x" in m.perms}
     links = [(d.target, f"fd/{d.fd}") for d in process.descriptors]
@@ -66,8 +72,11 @@ def _local_mounts(pid: int) -> set[int]:
 
 
 def _has_writer(link: Path, mounts: set[int]) -> bool:
-    """The kernel refuses a read lease on a file that anybody has open for writing (fcntl(2)). That spares us
-    a search through all processes of the node. A lease that we do get ends at once."""
+    """Return whether any process has a file open for writing.
+
+    The kernel refuses a read lease on such a file (fcntl(2)), which spares us a search through all processes
+    of the node. A lease that we do get ends at once.
+    """
     held = os.open(link, os.O_PATH | os.O_CLOEXEC)
     try:
         if not stat.S_ISREG(os.fstat(held).st_mode) or procfs.mount_id(held) not in mounts:

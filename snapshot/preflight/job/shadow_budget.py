@@ -1,8 +1,9 @@
-"""How much the shadows may still hold when the job resumes, where outgrowing a limit would harm the job.
+"""Computes how much memory the shadows may still hold when the job resumes, where exceeding a limit would
+harm the job.
 
-With memory.oom.group the kernel kills the job together with a shadow, and no watch is sure to be faster than
-a job that writes. In version 2, shadows also count in pids.max, where the job's next fork would fail. So such
-a job stays stopped while its pages are stored, until what is left fits whatever it then rewrites.
+With memory.oom.group the kernel kills the job together with a shadow, and no monitor is sure to be faster
+than a job that writes. In cgroup v2, shadows also count in pids.max, where the job's next fork would fail. So
+such a job stays stopped while its pages are stored, until what is left fits whatever it then rewrites.
 """
 
 from __future__ import annotations
@@ -33,29 +34,35 @@ GROWN = Finding(
 
 @dataclass(frozen=True, slots=True)
 class MemoryDemand:
-    """What a take asks of one memory group, in bytes."""
+    """The memory that a take needs in one memory cgroup, in bytes."""
 
     rewritable: int
     """The job's private memory, without the copy of its GPU memory."""
     coming: int
-    """Not charged yet when the job is inspected: the clones, and the copy of GPU memory."""
+    """What the group will be charged after the job is inspected: the shadows' kernel memory, and the copy of
+    GPU memory.
+    """
     ours: int
     """Our own buffers and copies, if we run inside the group."""
 
 
 def room(group: MemoryGroup, ours: int) -> int:
-    """Bytes that shadows may cost. One reserve is the watch's, and one is for a job that grows meanwhile."""
+    """Return the bytes that shadows may cost in a cgroup. One reserve is kept for the monitor that drops
+    shadows near the limit, and one for a job that grows meanwhile.
+    """
     return group.headroom - ours - 2 * reserve(group)
 
 
 def excess(group: MemoryGroup, demand: MemoryDemand) -> int:
-    """Bytes that have to be stored before the job may resume."""
+    """Return the bytes that have to be stored before the job may resume."""
     stopped = replace(group, usage=group.usage + demand.coming)
     return max(0, demand.rewritable - room(stopped, demand.ours))
 
 
 def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
-    """By how many bytes the limit is too low for a short pause. The reserves grow with it."""
+    """Return by how many bytes a memory limit is too low for a short pause. The reserves grow with
+    the limit.
+    """
     more = 0
     while lacking := excess(replace(group, limit=group.limit + more), demand):
         more += lacking + -lacking % _MIB
@@ -63,19 +70,24 @@ def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
 
 
 def tasks_to_add(group: PidsGroup, processes: int) -> int:
-    """By how much pids.max is too low for making the shadows, or for them beside the most tasks so far."""
+    """Return by how much pids.max is too low to fork the shadows, or to keep them beside the job's peak
+    number of tasks.
+    """
     needed = max(group.tasks + headroom.CLONES * processes, group.peak + processes)
     return max(0, needed - group.limit) if group.keeps_shadows else 0
 
 
 def _task_limits(pids: Sequence[int]) -> list[PidsGroup]:
-    """Beyond a job's own group and its pod's, the peak is that of its neighbours, and never falls."""
+    """Return the pids cgroups of these processes. The peak is ignored above a job's own group and its pod's:
+    there it includes other jobs, and never falls.
+    """
     shared = set(map(str, cgroups.folders(pids[:1], "pids")[2:]))
     return [replace(group, peak=0) if group.place in shared else group for group in cgroups.pids_of(pids)]
 
 
 class ShadowBudget:
-    """The limits of one tree for one take. Create it while the job runs.
+    """Decides for one take of one tree when the job may resume within its cgroup limits. Create it while the
+    job runs.
 
     :param facts: including the job's `gpu_bytes`.
     :param buffers: the most bytes that storing uses in this process.
@@ -110,13 +122,15 @@ class ShadowBudget:
 
     @property
     def read_in_pause_bytes(self) -> int:
-        """As predicted, for a job that resumes."""
+        """The predicted number of bytes that must be stored before the job may resume."""
         everything = self._facts.private_bytes + self._facts.gpu_bytes
         most = max((excess(group, self._demand(group)) for group in self._groups), default=0)
         return everything if self._crowded else min(most, everything)
 
     def findings(self, *, goes_on: bool) -> Iterator[Finding]:
-        """Why the pause is longer, or why even a job that stays stopped is not safe."""
+        """Yield findings about limits that lengthen the pause, or that endanger even a job that stays
+        stopped.
+        """
         for group in self._groups:
             needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._facts.processes
             if group.headroom < needed:
@@ -149,7 +163,9 @@ class ShadowBudget:
             )
 
     def migration_findings(self) -> Iterator[Finding]:
-        """A move needs its shadows while the job runs."""
+        """Yield a refusal for each memory limit that is too low for a migration, whose shadows live while the
+        job runs.
+        """
         for group in self._groups:
             if more := limit_to_add(group, self._demand(group)):
                 yield Finding(
@@ -164,7 +180,9 @@ class ShadowBudget:
     # -- in the pause -------------------------------------------------------------------
 
     def fits_whole(self, stopped: Tree) -> bool:
-        """Whether the job may resume although no page has been stored. Call it once the shadows exist."""
+        """Return whether the job may resume although no page has been stored. Call it once the
+        shadows exist.
+        """
         if not self._groups:
             return not self._crowded
         # Pages that forked processes share count once in the facts; all that has come since counts in full.
@@ -176,7 +194,8 @@ class ShadowBudget:
         return self.fits(self._facts.private_bytes + max(0, grown))
 
     def fits(self, held: int) -> bool:
-        """Whether the job may resume while shadows hold this many bytes. The copy of GPU memory is charged
-        already, and the job lets go of it before it computes again."""
+        """Return whether the job may resume while shadows hold this many bytes. The copy of GPU memory is
+        charged already, and the job frees it before it computes again.
+        """
         rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
         return not self._crowded and all(held - self._gpu_copy <= left for left in rooms)

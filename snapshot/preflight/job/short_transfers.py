@@ -1,4 +1,4 @@
-"""Threads in a blocking transfer that a stop would cut short.
+"""Preflight check for threads in a blocking read or write that the pause would cut short.
 
 A call that has moved some bytes when a signal arrives returns that count, even for SIGSTOP (signal(7),
 "Interruption of system calls"). Restarting it would move them twice, so all we can do is warn.
@@ -25,7 +25,7 @@ _FLAGS_ARGUMENT = {
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Warnings about the threads of a process that wait in such a call right now."""
+    """Yield a warning for each thread of a process that is blocked in such a transfer right now."""
     pid = one.member.pid
     streams = {d.fd: d.target for d in one.descriptors if d.target.startswith(("socket:[", "pipe:["))}
     for tid, (number, *arguments) in procfs.blocked_calls(pid) if streams else ():

@@ -1,4 +1,4 @@
-"""Preflight's rules about the sockets of a job."""
+"""Preflight checks of a job's sockets."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ _SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)
 
 
 def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding]:
-    """:func:`findings` about a running job. A unix connection counts as leading outside only if it does so at
-    several looks: its other end may belong to a worker that was forked, or is exiting, while we look."""
+    """Return the :func:`findings` about a running job. A unix connection counts as leaving the job only if
+    several scans agree: its other end may belong to a worker that was just forked, or is exiting.
+    """
     found = list(findings(tree, facts))
     for _ in range(_SCANS - 1):
         if not any(finding.code in _OUTSIDE for finding in found):
@@ -43,7 +44,9 @@ def _socket(finding: Finding) -> str:
 
 
 def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Connections that criu can't dump, or of which the snapshot would hold one end only."""
+    """Yield findings about connections that criu can't dump, or of which the snapshot would hold only one
+    end.
+    """
     for one in facts:
         yield from mptcp.findings(one.who, one.member.pid, one.descriptors)
     holder = {

@@ -1,4 +1,4 @@
-"""Whether a restore can give a job its container's AppArmor profile or SELinux context.
+"""Checks whether a restore can give a job its container's AppArmor profile or SELinux context.
 
 A label is never left out: the job would come back with the agent's, which confines nothing.
 """
@@ -25,7 +25,7 @@ _FIXES = {
 
 
 def of_container(pid: int) -> list[Finding]:
-    """A refusal if we can't restore into the container of `pid`, or into one like it.
+    """Return a refusal if criu can't set the security label of the container that `pid` is in.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -39,7 +39,9 @@ def of_container(pid: int) -> list[Finding]:
 
 
 def of_machine() -> Iterator[Finding]:
-    """For `doctor`. Nothing without such a module, or in a container that sees only its own processes."""
+    """Check for `doctor` whether criu can set security labels. Yields nothing without AppArmor or SELinux, or
+    in a container that sees only its own processes.
+    """
     with suppress(OSError):
         if namespaces.running_in_container() and procfs.namespace(1, "mnt") == procfs.namespace(
             os.getpid(), "mnt"

@@ -1,4 +1,4 @@
-"""Machine facts for a bug report. Unavailable facts are None."""
+"""Collects facts about this machine for a bug report. Those that are unavailable are None."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def _text(path: str | Path) -> str | None:
 
 
 def cgroup_kind(mounts: str) -> str:
-    """Which cgroups there are, from the text of /proc/self/mounts."""
+    """Return which cgroup versions are mounted, given the text of /proc/self/mounts."""
     kinds = {fields[2] for line in mounts.splitlines() if len(fields := line.split()) > 2}
     found = [name for kind, name in (("cgroup", "v1"), ("cgroup2", "v2")) if kind in kinds]
     return " and ".join(found) or "none"
 
 
 def machine() -> dict[str, Any]:
-    """CPU, memory, cgroups and the settings of the kernel that matter here."""
+    """Describe the CPU, memory, cgroups and the kernel settings that affect takes and restores."""
     cpuinfo = _text("/proc/cpuinfo") or ""
     memory = procfs.meminfo()
     return {
@@ -53,7 +53,7 @@ def machine() -> dict[str, Any]:
 
 
 def versions() -> dict[str, str | None]:
-    """Versions of everything that takes and restores depend on, except cw-snapshot itself."""
+    """Return the versions of everything that takes and restores depend on, except cw-snapshot itself."""
     release = (_text("/etc/os-release") or "").splitlines()
     pretty = next((x.partition("=")[2].strip('"') for x in release if x.startswith("PRETTY_NAME=")), None)
     criu = find_criu()

@@ -1,5 +1,5 @@
-"""Findings at a job's start: what will refuse its takes or restores, or slow it down
-(docs/guides/snapshots.md).
+"""Checks at a job's start for what will refuse its takes or restores, or slow it down. Start at
+`start_checks.py`.
 
-Wherever a take has a rule, these modules call it, so that the two can't disagree.
+Wherever a take has a check, these modules call it, so that the two can't disagree.
 """

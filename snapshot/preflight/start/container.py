@@ -1,4 +1,6 @@
-"""What a job gets from its container, and a take or restore would refuse."""
+"""Checks, when a job starts in a container, whether it gets anything there that a take or restore would
+refuse.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,16 @@ _NO_PMI = (
     f"`srun --mpi=none`. Otherwise {_CLOSE}"
 )
 _FIXES = {row.refusal.code: _CLOSE for row in table.TABLE if row.refusal} | {"unix-outside": _NO_PMI}
-"""In place of a take's fixes, which are for what the job has opened itself."""
+"""The fixes for inherited descriptors, by finding code. A take's own fixes assume that the job opened them
+itself.
+"""
 
 
 def findings(start: StartFacts) -> Iterator[Finding]:
-    """:raises ProcessGoneError: the placeholder has exited."""
+    """Yield findings about the container's capabilities, security label and inherited descriptors.
+
+    :raises ProcessGoneError: the placeholder has exited.
+    """
     assert start.container is not None
     if not start.trusted:
         yield from preflight_checks.findings(start.container.init, ())
@@ -42,7 +49,9 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _check_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
-    """A command inherits all that execve(2) leaves open. A restored job gets only the output streams."""
+    """Check the descriptors that the job will inherit: all that execve(2) leaves open, or for a restored job
+    only stdout and stderr.
+    """
     pid = start.placeholder
     passed = [
         d

@@ -1,4 +1,5 @@
-"""Devices that a job is given, and how it is started: GPUs without `--gpu`, and RDMA devices with it.
+"""Checks that the way a job is started suits its devices: it warns about GPUs without `--gpu`, and RDMA
+devices with it.
 
 Whether NCCL gets InfiniBand is decided at its first communicator (nccl_ckpt_c/verbs/choice.c), by the NCCL
 that the job has loaded by then. So a start can only tell whether TCP is possible. NCCL_NET rules it out: NCCL
@@ -21,15 +22,17 @@ from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _IB_DISABLE = "NCCL_IB_DISABLE"
 _OUR_VALUES = (NEEDED[_IB_DISABLE], "00")
-"""Its values that are not the user's choice. The second is inherited from a job that has InfiniBand on."""
+"""The values of NCCL_IB_DISABLE that we set, not the user. The second is inherited from a job that has
+InfiniBand on.
+"""
 _OUR_PLUGIN = "cwsnap"
 _KEEP_RDMA = (
     "install NCCL 2.30.7 or newer (`pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'`, or -cu12) and start "
     "the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`"
 )
-"""docs/guides/gpu.md and nccl_ckpt_c/verbs/choice.c have the same lines."""
+"""How to keep RDMA under `--gpu`. docs/gpu.md and nccl_ckpt_c/verbs/choice.c have the same text."""
 _NO_GPUS = ("", "-1", "NoDevFiles")
-"""Values of CUDA_VISIBLE_DEVICES. The last is Slurm's."""
+"""The values of CUDA_VISIBLE_DEVICES that mean no GPU. The last is Slurm's."""
 
 
 def findings(start: StartFacts) -> Iterator[Finding]:
@@ -47,7 +50,7 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _gpus(start: StartFacts) -> str:
-    """Evidence that they are meant for this job. That a node has some says nothing."""
+    """Return evidence that GPUs are assigned to this job, or "". It is not enough that the node has some."""
     visible = start.environment.get("CUDA_VISIBLE_DEVICES")
     if visible is not None:
         return "" if visible in _NO_GPUS else f"CUDA_VISIBLE_DEVICES={visible}"
@@ -65,7 +68,7 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
         yield Finding(
             "uverbs",
             Severity.WARNING,
-            "NCCL may open RDMA devices past our verbs library, and then every take is refused",
+            "NCCL may open RDMA devices without our verbs library, and then every take is refused",
             f"{device}, {chosen}={environment.get(chosen, '')}",
             f"leave {_IB_DISABLE} unset, {_KEEP_RDMA}",
         )
@@ -81,7 +84,9 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
 
 
 def _rdma_device(start: StartFacts) -> str:
-    """A container's /sys shows the node's devices too, so there the device files count."""
+    """Return an RDMA device that the job can use, or "". A container's /sys shows the node's devices too, so
+    there the device files count.
+    """
     sysfs = (os.environ if start.ordinary_user else start.environment).get("SYSFS_PATH")  # as libibverbs
     if start.container and not sysfs:
         return _first_match(start, "/dev/infiniband", r"uverbs\d+")
@@ -89,7 +94,7 @@ def _rdma_device(start: StartFacts) -> str:
 
 
 def _first_match(start: StartFacts, folder: str, pattern: str) -> str:
-    """The path of a matching entry in a folder as the job sees it; empty if there is none."""
+    """Return the path of the first entry that matches `pattern` in a folder as the job sees it, or ""."""
     root = roots.of_process(start.placeholder) if start.container else trusted_paths.ROOT
 
     def names() -> list[str]:

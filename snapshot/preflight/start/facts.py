@@ -1,4 +1,4 @@
-"""What is known of a tree that is about to run."""
+"""The input of the checks at a job's start."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from cw_snapshot.snapshot.runtimes.container import Container
 
 @dataclass(frozen=True, slots=True)
 class StartFacts:
-    """A tree that this node is about to start or restore."""
+    """What is known of a tree that this node is about to start or restore."""
 
     environment: Mapping[str, str]
-    """The tree's own, with what `--gpu` adds. Its user chooses every value."""
+    """The tree's environment, with what `--gpu` adds. Its user chooses every value."""
     gpu: bool
-    """It is, or was, started with `--gpu`."""
+    """Whether the job is, or was, started with `--gpu`."""
     restored: bool = False
     container: Container | None = None
-    """The one that it runs in, if we are outside."""
+    """The container that the tree runs in, if we are outside of it."""
     placeholder: int = 0
-    """In a container: the pid of the process whose rights and descriptors it gets."""
+    """In a container, the pid of the process whose rights and descriptors the tree gets."""
     trusted: bool = False
     """The container's owner may become root on this node."""
     ordinary_user: bool = False
-    """We act for one, so we must not look at paths that `environment` names."""
+    """Whether we act for a user other than root. We must then not open paths that `environment` names."""

@@ -1,4 +1,4 @@
-"""What stands in the way of a job that starts with `--gpu`."""
+"""Checks, when a job starts with `--gpu`, for anything that would refuse its takes or break its restores."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _check_gpus(start: StartFacts) -> Iterator[Finding]:
-    """It uses none yet, so only what it can't avoid, or is told to use, counts."""
+    """Check for MIG and MPS. The job uses no GPU yet, so only what it can't avoid, or is told to
+    use, counts.
+    """
     pid, environment = start.placeholder or os.getpid(), start.environment
     try:
         gpus = may_open([pid], CudaBackend.inventory())

@@ -1,4 +1,6 @@
-"""All findings about a start. A plain start on a node imports nothing large: `run` must be quick."""
+"""Runs all checks at a job's start. A plain start on a node imports nothing large, because `run` must be
+quick.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ _RESTORED_PREFIX = "a restored job keeps its variables; when you next start it f
 
 
 def findings(start: StartFacts) -> list[Finding]:
-    """The worst first. A refusal is one of every take or restore, and not yet of the start."""
+    """Return the findings about a start, the worst first. A refusal means that every take or restore would be
+    refused; it does not stop the start.
+    """
     found = [*_check_criu(), *platform_info.check_seccomp(), *_errors_as_warnings(devices.findings(start))]
     if start.container:
         from cw_snapshot.snapshot.preflight.start import container
@@ -36,7 +40,9 @@ def findings(start: StartFacts) -> list[Finding]:
 
 
 def _errors_as_warnings(found: Iterator[Finding]) -> Iterator[Finding]:
-    """A check that fails must not keep a job from starting."""
+    """Yield a check's findings, and turn its failure into a warning, because that must not keep a job from
+    starting.
+    """
     try:
         yield from found
     except (CwError, OSError) as error:

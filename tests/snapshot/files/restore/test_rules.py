@@ -110,18 +110,18 @@ CHANGES = (GROWN, OVERWRITTEN, UNKNOWN, replace(UNKNOWN, size=0), replace(UNKNOW
 def test_no_choice_continues_on_a_changed_database_or_keeps_a_changed_draft() -> None:
     for record, now, policy in product(RECORDS, CHANGES, FilePolicy):
         assert decide(record, now, policy, FileKind.DATABASE).act is FileAction.REFUSE
-        assert decide(record, now, policy, FileKind.DRAFT).act not in (
+        assert decide(record, now, policy, FileKind.TEMPORARY).act not in (
             FileAction.KEEP,
             FileAction.APPEND,
             FileAction.USE,
         )
-    assert decide(WRITE, GONE, FilePolicy.KEEP, FileKind.DRAFT).act is FileAction.REFUSE
+    assert decide(WRITE, GONE, FilePolicy.KEEP, FileKind.TEMPORARY).act is FileAction.REFUSE
     assert decide(WRITE, GROWN, FilePolicy.KEEP, FileKind.IDLE_SQLITE).act is FileAction.KEEP
 
 
 def test_a_draft_is_never_cut_on_a_guess() -> None:
     assert (
-        decide(WRITE, replace(GROWN, same_prefix=None), FilePolicy.REWIND, FileKind.DRAFT).act
+        decide(WRITE, replace(GROWN, same_prefix=None), FilePolicy.REWIND, FileKind.TEMPORARY).act
         is FileAction.REFUSE
     )
 
@@ -148,14 +148,14 @@ def test_a_folder_that_is_gone_is_not_made_up_around_one_file() -> None:
             FileKind.LOG,
             "/a/train.log /a/log.txt /a/rank0.err /a/events.out.tfevents.17.n1 /a/093015.log /a/out",
         ),
-        (FileKind.DRAFT, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
+        (FileKind.TEMPORARY, "/a/last.ckpt.tmp /a/tmpx8_k1 /a/.tmpAb3 /a/blob.incomplete /a/model.pt.part"),
         (
             FileKind.DATABASE,
             "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/MANIFEST-02",
         ),
         (FileKind.LOG, "/runs/base/42/0.log"),
         (
-            FileKind.IN_DRAFT_FOLDER,
+            FileKind.IN_TEMPORARY_FOLDER,
             "/a/ckpt.tmp/optim /a/tmp-checkpoint-5/0/m.bin /a/7.orbax-checkpoint-tmp-17/x",
         ),
         (FileKind.PLAIN, "/a/out.tar /var/tmp/x /tmp/tmp_k2x/data"),
