@@ -6,7 +6,7 @@ import re
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.criu.binary import find_criu, usable_criu
 from cw_snapshot.snapshot.native import bundle_dir
@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.native import bundle_dir
     ExitCode.INTEGRITY,
     meanings={
         ExitCode.OK: "criu was installed, or was there",
-        ExitCode.REFUSED: "refused; nothing was installed",
+        ExitCode.REFUSED: "refused, or the package manager failed; criu was not installed",
         ExitCode.INTEGRITY: "a wrong checksum, or no bundle for this machine; nothing was installed",
     },
 )
@@ -27,20 +27,26 @@ from cw_snapshot.snapshot.native import bundle_dir
 @click.option("--sha256", metavar="HEX", help="BUNDLE's checksum. Default: from SHA256SUMS beside it.")
 @click.option("--force", is_flag=True, help="Install it even if there is a criu; ours is then used.")
 def setup_criu_command(context: CommandContext, bundle: str | None, sha256: str | None, force: bool) -> None:
-    """Install criu from a release's bundle, unless this machine has criu 4.1 or newer with pycriu.
+    """Install criu, unless this machine has criu 4.1 or newer with pycriu. Only pip installations need this.
 
-    BUNDLE is the path or URL of cw-snapshot-VERSION-linux-ARCH.tar.zst. criu, nft and ip go into this Python
-    environment, or into the folder that CW_SNAPSHOT_CRIU_BUNDLE names. Only installations made by pip need
-    this.
+    criu, nft and ip come from the system's package manager, apt or dnf. On Debian 12, whose criu is too old,
+    Debian 13's is unpacked into this Python environment, or into the folder that CW_SNAPSHOT_CRIU_BUNDLE
+    names.
+
+    On other systems, or without a network, give BUNDLE: the path or URL of
+    cw-snapshot-VERSION-linux-ARCH.tar.zst. Its criu goes into that same folder.
     """
     from cw_snapshot.snapshot.criu.install import install
+    from cw_snapshot.snapshot.criu.packages import install_from_packages
 
     if sha256 is not None and not re.fullmatch(r"[0-9a-fA-F]{64}", sha256):
         raise UsageError(what="--sha256 takes 64 hexadecimal digits")
     if force and not bundle:
         raise UsageError(what="--force needs BUNDLE")
     installed = False
-    if bundle and (force or usable_criu() is None):
+    if not bundle:
+        installed = install_from_packages(bundle_dir(), note)
+    elif force or usable_criu() is None:
         install(bundle, sha256, bundle_dir())
         installed = True
     criu = find_criu()

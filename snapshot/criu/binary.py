@@ -38,8 +38,8 @@ _CHECK_SECONDS = 30
 class CriuMissingError(CwError):
     """No criu >= 4.1 with its Python package was found.
 
-    Fix: run `cw-snapshot setup-criu BUNDLE` with the path or URL of a release's .tar.zst file, or install
-    criu >= 4.1 and pycriu (python3-pycriu or python3-criu). In a source folder, `scripts/setup` does it.
+    Fix: run `cw-snapshot setup-criu` as root, or install criu >= 4.1 and pycriu (python3-pycriu or
+    python3-criu) yourself.
     """
 
     code = "criu-missing"

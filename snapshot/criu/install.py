@@ -138,24 +138,20 @@ def _workspace(folder: Path) -> Iterator[Path]:
         os.umask(mask)
 
 
-def install(source: str, sha256: str | None, folder: Path) -> None:
-    """Put the criu of the bundle `source`, a path or URL, into `folder`, replacing one that we put there.
+@contextmanager
+def replacing(folder: Path) -> Iterator[Path]:
+    """Yield a path at which to unpack a criu. If that criu starts, it then replaces ours in `folder`.
 
-    :param sha256: the bundle's checksum; by default it comes from SHA256SUMS beside the bundle.
-    :raises CriuNotInstalledError, WrongBundleError: `folder` is unchanged.
+    :raises CriuNotInstalledError: `folder` is unchanged.
     """
     elsewhere = "set CW_SNAPSHOT_CRIU_BUNDLE to a new folder, for this command and all later ones"
-    if source.startswith("http://") and not sha256:
-        why = "a checksum that comes over plain HTTP proves nothing"
-        raise CriuNotInstalledError(why=why, advice="use https, or give --sha256")
     folder = folder.resolve()
     try:
         ours = (folder / "packages.txt").is_file() and (folder / "criu").is_file()
         if folder.exists() and os.listdir(folder) and not ours:
             raise CriuNotInstalledError(why=f"{folder} holds other files", advice=elsewhere)
-        with _workspace(folder) as work, tempfile.TemporaryFile(dir=work) as copy:
-            _fetch(source, sha256, copy)
-            _unpack(source, copy, work / "new")
+        with _workspace(folder) as work:
+            yield work / "new"
             if bundled_criu(work / "new") is None:
                 why = f"it does not start from {folder.parent}"
                 raise CriuNotInstalledError(why=why, advice=f"if that is mounted noexec, {elsewhere}")
@@ -165,3 +161,17 @@ def install(source: str, sha256: str | None, folder: Path) -> None:
     except OSError as error:
         why = f"{folder} can't be written: {error.strerror}"
         raise CriuNotInstalledError(why=why, advice=f"make it writable, or {elsewhere}") from error
+
+
+def install(source: str, sha256: str | None, folder: Path) -> None:
+    """Put the criu of the bundle `source`, a path or URL, into `folder`, replacing one that we put there.
+
+    :param sha256: the bundle's checksum; by default it comes from SHA256SUMS beside the bundle.
+    :raises CriuNotInstalledError, WrongBundleError: `folder` is unchanged.
+    """
+    if source.startswith("http://") and not sha256:
+        why = "a checksum that comes over plain HTTP proves nothing"
+        raise CriuNotInstalledError(why=why, advice="use https, or give --sha256")
+    with replacing(folder) as new, tempfile.TemporaryFile(dir=new.parent) as copy:
+        _fetch(source, sha256, copy)
+        _unpack(source, copy, new)

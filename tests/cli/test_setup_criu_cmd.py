@@ -15,7 +15,7 @@ import pytest
 import zstandard
 
 from cw_snapshot.snapshot import native
-from cw_snapshot.snapshot.criu import binary
+from cw_snapshot.snapshot.criu import binary, packages
 from tests.cli.conftest import Run
 
 LOADER = str(native.loader_in(Path()))
@@ -33,7 +33,8 @@ FILES = [
 def folder(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Where criu goes, on a machine without one."""
     monkeypatch.setenv("CW_SNAPSHOT_CRIU_BUNDLE", str(tmp_path / "lib/criu"))
-    monkeypatch.setattr(binary, "search_path", list)
+    monkeypatch.setattr(binary, "search_path", lambda: [str(tmp_path / "bin")])
+    monkeypatch.setattr(packages, "search_path", binary.search_path)
     binary.find_criu.cache_clear()
     yield tmp_path / "lib/criu"
     binary.find_criu.cache_clear()
@@ -55,7 +56,6 @@ def checksum(path: Path) -> str:
 
 
 def test_installs_once_unless_forced(run: Run, folder: Path, tmp_path: Path) -> None:
-    assert "setup-criu BUNDLE" in run("setup-criu").err
     assert run("setup-criu", str(publish(tmp_path)), "--json").json["installed"]
     newer = str(publish(tmp_path, version="4.2"))
     assert not run("setup-criu", newer, "--json").json["installed"]
@@ -116,3 +116,48 @@ def test_from_a_url(run: Run, folder: Path, tmp_path: Path) -> None:
         finally:
             server.shutdown()
     assert (folder / "usr/sbin/criu").exists()
+
+
+def programs(tmp_path: Path, **scripts: str) -> Path:
+    """Make these the machine's only programs. Return the file to which each appends its arguments."""
+    (tmp_path / "bin").mkdir(exist_ok=True)
+    for name, script in scripts.items():
+        path = tmp_path / "bin" / name.replace("_", "-")
+        path.write_text(f'#!/bin/sh\nPATH=/usr/bin:/bin\necho "$*" >>{tmp_path}/calls\n{script}\n')
+        path.chmod(0o755)
+    return tmp_path / "calls"
+
+
+@pytest.mark.parametrize("manager", ["apt_get", "dnf"])
+def test_a_new_enough_criu_comes_from_the_package_manager(
+    run: Run, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: str
+) -> None:
+    """The real apt runs in scripts/setup and in tests/install/test_pip.py."""
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    (pycriu := tmp_path / "lib/pycriu").mkdir(parents=True)
+    (pycriu / "rpc_pb2.py").touch()
+    install = f'case "$*" in *criu*) mv {tmp_path}/bin/not-yet {tmp_path}/bin/criu;; esac'
+    others = {
+        "not_yet": "echo Version: 4.1.1",
+        "apt_cache": "echo '  Candidate: 4.1.1-1'",
+        "ip": "",
+        "nsenter": "",
+    }
+    calls = programs(tmp_path, **others, **{manager: install})
+    done = run("setup-criu", "--json")
+    assert (done.json["installed"], done.json["criu"]) == (True, str(tmp_path / "bin/criu")), done.err
+    assert "nftables criu" in calls.read_text() and "iproute" not in calls.read_text()
+    assert not folder.exists()
+
+
+def test_a_failing_or_missing_package_manager_is_named(
+    run: Run, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    assert "neither apt-get nor dnf" in run("setup-criu").err
+    programs(tmp_path, apt_get="echo 'E: no route to the mirror'; exit 100")
+    done = run("setup-criu")
+    assert done.code == 3 and "no route to the mirror" in done.err and "bundle" in done.err
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    assert "sudo" in run("setup-criu").err
+    assert not folder.exists()

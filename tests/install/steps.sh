@@ -19,8 +19,8 @@ start() {
 }
 
 take_stop_restore() {
-    cw-snapshot doctor || [ $? = 20 ]
     cw-snapshot repo init
+    cw-snapshot doctor || [ $? = 20 ]
     cw-snapshot take job
     cw-snapshot stop job
     rm environment
