@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import socket
+from contextlib import suppress
 
 import click
 
@@ -31,6 +33,21 @@ def exit_code(findings: list[Finding]) -> ExitCode:
     }[worst]
 
 
+def _agent_for_users() -> Finding | None:
+    """Return a finding that names the agent which runs ordinary users' commands, if one listens."""
+    from cw_snapshot.cli.base.user_client import find_socket
+
+    if path := find_socket():
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
+            agent.setblocking(False)
+            agent.connect(
+                f"/proc/self/fd/{os.open(path, os.O_PATH)}"
+            )  # the path may be too long to connect to
+            what = f"the agent at {path} runs your commands; only root can check criu, kernel and repository"
+            return Finding("root", Severity.OK, what)
+    return None
+
+
 def _print(findings: list[Finding]) -> None:
     for finding in findings:
         click.echo(f"{_MARK[finding.severity]}  {finding.what}")
@@ -42,18 +59,23 @@ def _print(findings: list[Finding]) -> None:
 
 
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)
-@settings_options()
+@settings_options("repository")
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: CommandContext, fix: bool) -> int:
-    """Check that this machine can take and restore snapshots, and find leftovers of dead operations."""
+    """Check this machine, the configured repository and cluster file, and find leftovers of dead operations.
+
+    Without root, it runs the checks that need none, and says whether an agent serves ordinary users.
+    """
+    from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster, check_repository
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = all_checks()
+    if os.geteuid() != 0 and (agent := _agent_for_users()):
+        # The agent runs this user's commands with root's settings, so only root can check those.
+        findings = [agent if finding.code == "root" else finding for finding in findings]
+    else:
+        findings += [check_repository(context.settings), *check_cluster(context.settings)]
     if os.geteuid() == 0:
-        if context.settings.cluster:
-            from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
-
-            findings += check_flows(context.settings.cluster)
         for leftover in find_leftovers():
             try:
                 if fix:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from cw_snapshot.cli import doctor_cmd
@@ -43,4 +45,24 @@ def test_harm_to_one_job_keeps_no_other_from_going_on(run: Run, monkeypatch: pyt
     monkeypatch.setattr(doctor_cmd, "find_leftovers", lambda: left)
     done = run("doctor", "--fix", "--json")
     assert (done.code, removed) == (ExitCode.FAILURES, ["2"])
-    assert "pid 8" in done.json["findings"][0]["evidence"]
+    assert "pid 8" in done.json["findings"][1]["evidence"]
+
+
+def test_the_settings_are_checked(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def checked(*options: str) -> dict[str, tuple[str, str]]:
+        findings = run("doctor", "--json", "--repo", str(tmp_path / "new"), *options).json["findings"]
+        return {one["code"]: (one["severity"], one["what"]) for one in findings}
+
+    monkeypatch.setattr("cw_snapshot.snapshot.preflight.machine.machine_checks.all_checks", list)
+    monkeypatch.setattr(doctor_cmd, "find_leftovers", list)
+    assert checked() == {"repository": ("warning", f"There is no repository at {tmp_path}/new.")}
+    for name in ("key", "other"):
+        (tmp_path / name).write_bytes(name.encode() * 32)
+        (tmp_path / name).chmod(0o600)
+    run("repo", "init", "--encrypt", "--repo", str(tmp_path / "new"), "--key-file", str(tmp_path / "key"))
+    assert checked("--key-file", str(tmp_path / "key"))["repository"][0] == "ok"
+    assert checked("--key-file", str(tmp_path / "other"))["repository"][0] == "refusal"
+    assert "will ask" in checked()["repository"][1]
+    monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(tmp_path / "nodes.json"))
+    severity, what = checked()["cluster-file"]
+    assert severity == "refusal" and "nodes.json" in what

@@ -84,7 +84,12 @@ def check_root() -> Finding:
         return _fail("root", what, f"{mapped}: {' '.join(words)}", _FROM_THE_NODE)
     if os.geteuid() == 0:
         return _ok("root", "runs as root")
-    return _fail("root", "does not run as root", f"uid {os.geteuid()}", "use sudo")
+    return _fail(
+        "root",
+        "takes and restores need root, and so do the checks of criu and the kernel, which were skipped",
+        f"uid {os.geteuid()}",
+        "use sudo, or ask an administrator to start an agent with --user-socket (docs/guides/users.md)",
+    )
 
 
 def _missing_capabilities() -> dict[str, str]:
@@ -100,6 +105,9 @@ def check_capabilities() -> Iterable[Finding]:
     if not missing:
         yield _ok("capabilities", "all needed capabilities are present")
     for name, cost in missing.items():
+        if name == "sys_resource":  # containers and many VMs lack it, and few jobs need it
+            yield _ok("cap-sys-resource", f"without CAP_SYS_RESOURCE, {cost}")
+            continue
         make = _fail if name in _ESSENTIAL else _warn
         fix = f"grant CAP_{name.upper()} (systemd: CapabilityBoundingSet=, containers: capabilities.add)"
         if name == "sys_admin" and namespaces.running_in_container():
@@ -161,32 +169,24 @@ def check_criu() -> Iterable[Finding]:
         yield _fail("criu", error.message, "; ".join(error.evidence), error.fix)
         return
     yield _ok("criu", f"criu {criu.version_text} at {criu.binary}")
-    works, printed = criu.check()
-    if works:
-        yield _ok("criu-check", "criu check passes")
-        yield from _criu_features(criu)  # a criu that can't start would seem to lack them all
-    else:
-        yield _fail(
-            "criu-check",
-            "criu does not work here",
-            printed,
-            "fix the failures above, if any; else use a newer criu",
-        )
+    if os.geteuid() == 0:
+        yield from _criu_check(criu)
     try:
         rpc()
         yield _ok("pycriu", f"pycriu at {criu.pycriu}")
     except Exception as error:  # whatever an import of a foreign package raises
         yield _fail("pycriu", "pycriu can't be imported", f"{criu.pycriu}: {error}", "pip install protobuf")
-    if not criu.dumps_guards:
-        yield _warn(
-            "guard-regions",
-            "jobs with guard regions (MADV_GUARD_INSTALL) are refused",
-            f"criu {criu.version_text}",
-            "use criu 4.2 or newer; docs/reference/settings.md says how (CW_SNAPSHOT_CRIU_BUNDLE)",
-        )
+    if not criu.dumps_guards:  # no warning: few jobs have them, and their take says what to do
+        yield _ok("guard-regions", "only jobs with guard regions (MADV_GUARD_INSTALL) would need criu 4.2")
 
 
-def _criu_features(criu: Criu) -> Iterable[Finding]:
+def _criu_check(criu: Criu) -> Iterable[Finding]:
+    works, printed = criu.check()
+    if not works:  # it would seem to lack every feature, too
+        fix = "fix the failures above, if any; else use a newer criu"
+        yield _fail("criu-check", "criu does not work here", printed, fix)
+        return
+    yield _ok("criu-check", "criu check passes")
     for feature, meaning in (("clone3_set_tid", "restore can choose pids"), ("timens", "time is restored")):
         done = subprocess.run(
             criu.command("check", "--feature", feature),
@@ -309,7 +309,8 @@ def check_gpus() -> Iterable[Finding]:
 
 
 def all_checks() -> list[Finding]:
-    """Every check of this machine, in reading order."""
+    """Run every check of this machine, in reading order. For an ordinary user, skip those that need root."""
+    need_root = (check_capabilities, check_seccomp, check_pagemap_scan, check_nftables, check_forced_writes)
     checks: list[Callable[[], Finding | Iterable[Finding]]] = [
         check_root,
         check_capabilities,
@@ -328,6 +329,6 @@ def all_checks() -> list[Finding]:
     ]
     found: list[Finding] = []
     for check in checks:
-        result = check()
+        result = check() if os.geteuid() == 0 or check not in need_root else ()
         found += [result] if isinstance(result, Finding) else list(result)
     return found

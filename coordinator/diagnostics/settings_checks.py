@@ -1,0 +1,49 @@
+"""`doctor`'s checks of the repository and the cluster file that the settings name."""
+
+from __future__ import annotations
+
+import os
+
+from cw_snapshot.coordinator.open_repository import open_repository, repository_name
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, SystemFailedError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.storage.errors import KeyNeededError, RepositoryNotFoundError
+
+
+def check_repository(settings: Settings) -> Finding:
+    """Open the configured repository with the configured keys. Nothing is written."""
+    if (name := repository_name(settings)) is None:
+        return Finding("repository", Severity.OK, "no repository is configured; commands need --repo")
+    try:
+        open_repository(settings)
+    except KeyNeededError:
+        what = f"repository {name} is encrypted; commands will ask for its passphrase"
+        return Finding("repository", Severity.OK, what)
+    except RepositoryNotFoundError as error:  # `repo init` may be the user's next command
+        return _finding("repository", Severity.WARNING, error)
+    except (CwError, OSError) as error:
+        return _finding("repository", Severity.REFUSAL, error)
+    return Finding("repository", Severity.OK, f"repository {name} can be opened")
+
+
+def check_cluster(settings: Settings) -> list[Finding]:
+    """Read the configured cluster file. As root, also test that restored connections reach its nodes."""
+    if settings.cluster is None:
+        return []
+    from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+    from cw_snapshot.coordinator.diagnostics.restored_flows import check_flows
+
+    try:
+        nodes = Cluster.load(settings.cluster).nodes
+    except CwError as error:
+        return [_finding("cluster-file", Severity.REFUSAL, error)]
+    valid = Finding(
+        "cluster-file", Severity.OK, f"cluster file {settings.cluster} lists {len(nodes)} node(s)"
+    )
+    return [valid, *(check_flows(settings.cluster) if os.geteuid() == 0 else ())]
+
+
+def _finding(code: str, severity: Severity, error: CwError | OSError) -> Finding:
+    error = SystemFailedError(error) if isinstance(error, OSError) else error
+    return Finding(code, severity, error.message, "; ".join(error.evidence), error.fix)
