@@ -15,7 +15,7 @@ import bundle
 import formats
 import inputs
 import wheels
-from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, run, sha256, write
+from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, progress, run, sha256, write
 
 FORMATS = {"bundle": formats.bundle, "deb": formats.deb, "rpm": formats.rpm, "image": formats.image}
 KINDS = ["wheel", *FORMATS]
@@ -26,6 +26,7 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
 
     @cache
     def wheel(arch: str) -> Path:
+        progress(f"compiling the native parts and the wheel for {arch}")
         made = wheels.build(arch, work / arch)
         bundle.unpack(made, arch, work / arch / "site")
         return made
@@ -33,6 +34,7 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
     @cache
     def root(arch: str) -> Path:
         folder = wheel(arch).parent / "root"
+        progress(f"assembling Python, criu and our code for {arch}")
         bundle.assemble(arch, work / arch / "site", folder, folder if arch == HOST else root(HOST))
         return folder
 
@@ -40,7 +42,9 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
         if "wheel" in kinds:
             yield wheel(arch)
         for kind in filter(kinds.__contains__, FORMATS):
-            yield FORMATS[kind](root(arch), arch, Path(tempfile.mkdtemp(dir=work)), fast)
+            content = root(arch)
+            progress(f"packing the {kind} for {arch}")
+            yield FORMATS[kind](content, arch, Path(tempfile.mkdtemp(dir=work)), fast)
         if "tar" in kinds:  # the bundle's content, for machines without zstd
             archive = work / f"cw-snapshot-{VERSION}-linux-{arch}.tar.gz"
             with gzip.GzipFile(archive, "wb", compresslevel=1, mtime=0) as packed:

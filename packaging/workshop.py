@@ -9,6 +9,7 @@ import platform
 import shutil
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
@@ -24,12 +25,18 @@ HOST = platform.machine()
 DEBIAN_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
 GLIBC = "2.28"
 PYTHON = "3.13"
+_BEGIN = time.monotonic()
 HOME = "opt/cw-snapshot"
 """Where the packages and the image put the bundle."""
 
 
 def fail(why: str) -> NoReturn:
     sys.exit(f"release: {why}")
+
+
+def progress(what: str) -> None:
+    """Say on stderr which step begins, and how long the build has run. stdout lists the finished files."""
+    print(f"release: [{time.monotonic() - _BEGIN:4.0f} s] {what}", file=sys.stderr, flush=True)
 
 
 def run(*command: object, **options: Any) -> str:
@@ -68,7 +75,7 @@ def cached(name: str, inputs: list[Path], make: Callable[[Path], None]) -> Path:
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            print(f"release: preparing {name}", file=sys.stderr)
+            progress(f"preparing {name}")
             draft = folder.with_suffix(".draft")
             shutil.rmtree(draft, ignore_errors=True)
             draft.mkdir()
