@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests import criu_variants, fake_cudart, real_nccl
+from tests import criu_variants, fake_cudart, prefork, real_nccl
 from tests.criu_variants import USUAL, VARIANTS, Variant
 from tests.engine import Engine, require_criu
 from tests.shared import shared
@@ -34,6 +34,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--criu-variant", choices=names, help="run the whole root tier with this criu, on this kernel"
     )
+    parser.addoption("--no-prefork", action="store_true", help="start every command and agent afresh")
 
 
 @cache
@@ -92,8 +93,24 @@ def criu_variant(request: pytest.FixtureRequest) -> Variant:
     return request.config.stash.get(_CHOSEN, USUAL)
 
 
+@pytest.fixture(scope="session")
+def prefork_server() -> Iterator[str]:
+    with prefork.server() as address:
+        yield address
+
+
 @pytest.fixture
-def engine(tmp_path: Path, criu_variant: Variant) -> Iterator[Engine]:
+def forks(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Let this test's commands and lab agents start without their imports (tests/prefork)."""
+    if request.node.get_closest_marker("quick") or request.config.getoption("--no-prefork"):
+        yield
+        return
+    with prefork.using(request.getfixturevalue("prefork_server")):
+        yield
+
+
+@pytest.fixture
+def engine(tmp_path: Path, criu_variant: Variant, forks: None) -> Iterator[Engine]:
     """cw-snapshot with a state directory and a repository of its own; ends every job it started.
 
     Fails, and does not skip, where criu can't work: a root tier that skips proves nothing.

@@ -25,6 +25,7 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from tests.criu_variants import USUAL, Variant, criu_of
+from tests.prefork import forked
 
 COUNTER = """import itertools, time
 for n in itertools.count(): print(f"{n}\\n", end="", flush=True); time.sleep(0.02)"""
@@ -116,7 +117,7 @@ class Engine:
 
     def run(self, *words: str | Path, cwd: Path | None = None, env: dict[str, str] | None = None) -> Done:
         done = subprocess.run(
-            [COMMAND, *map(str, words)],
+            forked([COMMAND, *map(str, words)]),
             env=env or self.environment,
             cwd=cwd or self.folder,
             capture_output=True,

@@ -22,7 +22,7 @@ Losses = dict[int, dict[str, str]]
 
 
 @pytest.fixture
-def make_lab() -> Iterator[MakeLab]:
+def make_lab(forks: None) -> Iterator[MakeLab]:
     """`make_lab(nodes=2, nics=2, suffix="")`: a lab of this test."""
     made: list[str] = []
 

@@ -21,6 +21,7 @@ from tests.engine import Engine, eventually
 from tests.lab.cluster import EXCHANGE, Cluster, is_spawner
 from tests.lab.conftest import MakeLab
 from tests.lab.faults import COMMANDS
+from tests.prefork import forked
 from tests.root.test_kill_table import sockets_in_repair, stopped
 
 FAULTS = Path(__file__).with_name("faults.py")
@@ -65,7 +66,7 @@ class Faulty(Cluster):
         else:
             self.faults.write_text(f"{self.node} {victim} {side} {phase}")
         return subprocess.run(
-            [*command, *words],
+            forked([*command, *words]),
             env=self.engine.environment,
             capture_output=True,
             text=True,

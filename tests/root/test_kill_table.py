@@ -25,6 +25,7 @@ import pytest
 from cw_snapshot.coordinator.records.jobs.local import JobState
 from cw_snapshot.snapshot.kernel import procfs, tree
 from tests.engine import Engine, eventually, losses
+from tests.prefork import forked
 from tests.root.conftest import TRAINING, compare, ended
 
 pytestmark = pytest.mark.root
@@ -50,7 +51,7 @@ RANDOM = 6
 
 
 def die(engine: Engine, victim: str, moment: str, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, DIE, victim, moment, *words]
+    command = forked([sys.executable, DIE, victim, moment, *words])
     return subprocess.run(
         command, env=engine.environment, capture_output=True, text=True, timeout=120, check=False
     )

@@ -17,6 +17,7 @@ from tests.engine import COMMAND, Done, Engine
 from tests.fake_gpu import GPU, OTHER_GPU
 from tests.fake_nccl.harness import JOB, PHASES, TAKE, NcclJob, nccl_job, slow
 from tests.lab.faulty import FAULTS
+from tests.prefork import forked
 
 pytestmark = pytest.mark.root
 
@@ -30,7 +31,7 @@ def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
 def strike(job: NcclJob, victim: str, side: str, phase: str, *options: str) -> Done:
     faults = job.engine.folder / "faults"
     faults.write_text(f"local {victim} {side} {phase}")
-    command = [sys.executable, FAULTS, "local", faults, *TAKE, *options]
+    command = forked([sys.executable, FAULTS, "local", faults, *TAKE, *options])
     done = subprocess.run(
         command, env=job.engine.environment, capture_output=True, text=True, timeout=200, check=False
     )
@@ -74,6 +75,7 @@ def test_many_takes(job: NcclJob, program: str) -> None:
     job.ends_well()
 
 
+@pytest.mark.quick("nccl")
 def test_ranks_stay_down_while_nvidia_smi_is_slow(job: NcclJob) -> None:
     job.hurry(10)
     job.start("dp")

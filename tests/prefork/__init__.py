@@ -1,0 +1,84 @@
+"""Start commands and lab agents as forks of a server that has already imported cw-snapshot.
+
+Imports are most of what a command costs, and the tests start thousands of commands. `forked(COMMAND)` puts
+`client.py` in front of a command line. The client passes its streams, environment, folder and namespaces to
+`server.py`, and exits as the fork does. A client that differs from the server in anything else, such as its
+limits, user or cgroup, executes the command itself.
+
+A fork cannot show a fault of a command's start, such as an import that comes too late. So tests that are
+marked `quick` start every program afresh, and so do all tests with `--no-prefork`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from cw_snapshot.lab import agents
+
+_HERE = Path(__file__).parent
+_ROOM_FOR_ARGUMENTS = " " * 4096
+"""A fork overwrites the server's command line with its own."""
+_ENVIRONMENT = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
+"""The server's, from before any test has changed ours. numpy's threads would make forking unsafe."""
+
+address: str | None = None
+"""The server's socket, while the current test uses forks."""
+
+
+@contextmanager
+def server() -> Iterator[str]:
+    """Run a server, and yield its socket."""
+    with tempfile.TemporaryDirectory(prefix="cw-prefork-") as folder:
+        path = f"{folder}/socket"
+        with subprocess.Popen(
+            [sys.executable, "-I", _HERE / "server.py", path, _ROOM_FOR_ARGUMENTS],
+            env=_ENVIRONMENT,
+            cwd="/",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        ) as process:
+            try:
+                assert process.stdout.readline() == b"ready\n", "the prefork server did not start"
+                yield path
+            finally:
+                process.kill()
+
+
+def forked(command: Sequence[str | Path]) -> list[str | Path]:
+    """Return a command line that does what `command` does, for a caller that only waits for its end.
+
+    The process that it starts is the client: a signal to it does not reach the command, except that the
+    command is killed when the client dies.
+
+    :param command: `cw-snapshot ...`, `python [-I] -m MODULE ...` or `python SCRIPT ...`.
+    """
+    return [sys.executable, *_client("wait"), *command] if address else [*command]
+
+
+def _client(mode: str) -> tuple[str, ...]:
+    return "-IS", str(_HERE / "client.py"), str(address), mode
+
+
+@contextmanager
+def using(socket: str) -> Iterator[None]:
+    """Let `forked`, and the labs that this process brings up, use the server at `socket`."""
+    start = agents._start
+
+    def start_forked(*arguments: Any) -> subprocess.Popen[str]:
+        with patch.object(agents, "_AGENT", (*_client("agent"), sys.executable, *agents._AGENT)):
+            process = start(*arguments)
+        if (line := process.stdout.readline()) and int(line) != process.pid:
+            process.wait()
+            process.pid, process.returncode = int(line), None
+        return process
+
+    with patch.object(agents, "_start", start_forked), patch(f"{__name__}.address", socket):
+        yield
