@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -63,6 +64,17 @@ def pytest_configure(config: pytest.Config) -> None:
     if not criu_variants.there(variant):
         raise pytest.UsageError(criu_variants.missing())
     os.environ |= variant.environment()  # for tests that use the engine in this process
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from searching modules and collected tests, which stay to the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:

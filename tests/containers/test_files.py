@@ -38,6 +38,7 @@ def test_files_are_those_of_the_instant(engine: Engine, podman: Podman) -> None:
     counts(third)
 
 
+@pytest.mark.quick("containers")
 def test_a_file_on_a_volume_is_rewound(engine: Engine, podman: Podman, tmp_path: Path) -> None:
     (data := tmp_path / "data").mkdir()
     data.chmod(0o777)

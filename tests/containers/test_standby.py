@@ -18,6 +18,7 @@ pytestmark = pytest.mark.root
 NOTICE = ("--on-signal", "TERM", "--grace", "100s")
 
 
+@pytest.mark.quick("standby")
 def test_each_container_goes_on_where_the_last_was_stopped(engine, podman):
     agent, counted = Agent(engine), []
     command = ["python3", "-c", f"import os, signal; signal.signal(10, lambda *_: os._exit(42))\n{COUNTER}"]

@@ -122,6 +122,7 @@ def test_a_snapshot_is_recoverable_while_the_store_hangs(engine: Engine, make_la
         assert offered(cluster, "n1", "n2", "n3") == ([], "")
 
 
+@pytest.mark.quick("cache")
 def test_a_lone_node_has_a_partner_and_a_full_cache_fails_no_take(engine: Engine, make_lab: MakeLab) -> None:
     cluster = cached_cluster(engine, make_lab, nodes=2)
     cluster.train("n1", run=ONE_EACH, world=1)

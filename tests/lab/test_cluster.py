@@ -1,6 +1,6 @@
 """A job on several nodes is taken at one instant, and comes back on other nodes bit-identical.
 
-A real training does in the first test and in test_demo.py, there with torchrun. The others are about nodes.
+These tests are about nodes. test_migrate.py and test_demo.py restore a real training on other nodes.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from tests.lab.conftest import Losses, MakeLab, undisturbed_losses
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
 
-def test_a_training_comes_back_on_other_nodes(training: Cluster, undisturbed_training: Losses) -> None:
-    cluster = training
+def test_a_job_comes_back_on_other_nodes(cluster: Cluster, undisturbed: Losses) -> None:
     cluster.train("n1,n2", run=("--nproc-per-node", "1"))
     report = cluster.take()
     assert report["nodes"] == ["n1", "n2"]
@@ -47,7 +46,7 @@ def test_a_training_comes_back_on_other_nodes(training: Cluster, undisturbed_tra
     restored = cluster.restore("latest:train", "n3,n4", "--assume-dead", "n1", "--assume-dead", "n2")
     assert restored["incarnation"] == 1
     cluster.wait_steps(5)
-    assert cluster.finish() == undisturbed_training
+    assert cluster.finish() == undisturbed
 
 
 def test_generations_and_every_mapping(cluster: Cluster, undisturbed: Losses) -> None:
@@ -66,6 +65,7 @@ def test_generations_and_every_mapping(cluster: Cluster, undisturbed: Losses) ->
     assert cluster.finish() == undisturbed
 
 
+@pytest.mark.quick("cluster", "encryption")
 def test_an_encrypted_repository(cluster: Cluster, undisturbed: Losses) -> None:
     """The agents have no key of it."""
     cluster.engine.encrypt()

@@ -183,6 +183,7 @@ def test_links_of_a_job_on_two_nodes(program: Path, engine: Engine, make_lab: Ma
     assert [link["failures"] for link in links(engine)] == [0, 1, 0, 1]
 
 
+@pytest.mark.quick("network")
 def test_a_job_comes_back_on_other_nodes(program: Path, engine: Engine, make_lab: MakeLab) -> None:
     """It rests for its snapshot with messages under way, hears of the new addresses, and goes on."""
     lab = make_lab(nodes=4, nics=2)

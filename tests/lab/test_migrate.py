@@ -51,6 +51,7 @@ def test_fsdp(training, tmp_path_factory):
     assert tour(training) == undisturbed_losses(tmp_path_factory.mktemp("fsdp"), training.program)
 
 
+@pytest.mark.quick("migration")
 def test_under_a_flood_both_ways(engine, make_lab):
     talk = Talk(engine, make_lab(nodes=3, nics=1))
     talk.start("n1,n2")

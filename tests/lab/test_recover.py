@@ -112,6 +112,7 @@ def test_sockets_that_still_wait_for_a_dead_peer_give_way(engine, make_lab, undi
     assert cluster.finish() == undisturbed
 
 
+@pytest.mark.quick("P10", "recovery")
 def test_silence_is_not_death(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), EXCHANGE)
     protected(cluster)

@@ -110,6 +110,7 @@ def talk(engine: Engine, make_lab: MakeLab) -> Talk:
     return Talk(engine, make_lab(nodes=4, nics=1))
 
 
+@pytest.mark.quick("P2")
 def test_taken_in_full_flow(talk: Talk) -> None:
     """Often, without a restore: nothing is lost to a take."""
     talk.start("n1,n2")

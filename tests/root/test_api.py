@@ -37,6 +37,7 @@ def test_the_import_is_lazy_and_every_name_is_documented() -> None:
     assert all(getattr(cw, name).__doc__ and f"`{name}" in manual for name in cw.__all__)
 
 
+@pytest.mark.quick("api")
 def test_take_and_restore(engine: Engine, where: cw.Options) -> None:
     engine.counter()
     assert cw.snapshots("counter", **where) == []

@@ -111,6 +111,7 @@ def test_a_mix(engine: Engine, lasting: Path, seed: int) -> None:
         restore_after_changes(engine, lasting, kinds, dice)
 
 
+@pytest.mark.quick("P9")
 def test_preflight_names_all_that_no_restore_brings_back(engine: Engine, lasting: Path) -> None:
     visible = {name: code for name, (_, code) in job.REFUSED.items() if code != "not-restorable"}
     start(engine, lasting, list(visible))

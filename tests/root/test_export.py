@@ -102,6 +102,7 @@ for n in itertools.count():
 """
 
 
+@pytest.mark.quick("export")
 def test_a_tree_with_pipes_and_files_in_memory(engine: Engine) -> None:
     """What `restore.sh` does beside criu: stdout is its own, and the file in /dev/shm is made anew."""
     board = Path("/dev/shm") / f"{engine.folder.name}-{os.getpid()}"

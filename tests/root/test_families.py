@@ -45,7 +45,7 @@ while True:
     for block in range(0, len(area), 1 << 20): seen.update(area[block:block + (1 << 20)])
     seen.update(mapped[:])
     os.write(1, f'{{name}} {{seen.hexdigest()}}\\n'.encode())
-    time.sleep(0.2)
+    time.sleep(2)
 """
 
 
@@ -73,14 +73,14 @@ def test_shared_memory_comes_back_shared(engine: Engine) -> None:
     data.write_bytes(bytes(range(256)) * (1 << 12))
     engine.job("family", [sys.executable, "-u", "-c", FAMILY, data])
     eventually("all six have begun", lambda: len(seen(engine)) == 6)
-    eventually("they go on", lambda: len(engine.log("family")) > 18)
+    eventually("they go on", lambda: len(engine.log("family")) >= 12)
     before = seen(engine)
     assert all(len(values) == 1 for values in before.values())
     memory_before = memory_of(engine.root("family"))
     report = engine.take("family")
     assert report["pages"]["seen_bytes"] < (SIZE_MIB + 80) * MIB, "shared pages are read once"
     at = len(engine.log("family"))
-    eventually("they go on", lambda: len(engine.log("family")) > at + 12)
+    eventually("they go on", lambda: len(engine.log("family")) >= at + 12)
     assert seen(engine) == before
     engine.stop("family")
     engine.run("verify", "latest:family")

@@ -61,6 +61,7 @@ def test_a_file_that_went_on_is_a_refusal_before_anything_is_made(engine: Engine
     assert engine.run("ps", "--json").json["jobs"] == []
 
 
+@pytest.mark.quick("files")
 def test_rewind(engine: Engine) -> None:
     out, _ = taken_and_stopped(engine)
     before = out.read_bytes()

@@ -41,6 +41,7 @@ def place() -> Iterator[None]:
         os.close(folder)
 
 
+@pytest.mark.quick("old-snapshots")
 @pytest.mark.every_criu
 @pytest.mark.parametrize("name", ["first", "encrypted", "places"])
 def test_it_counts_on(place: None, engine: Engine, name: str) -> None:

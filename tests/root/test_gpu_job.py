@@ -64,6 +64,7 @@ def gpus(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[G
         engine.clean_up()
 
 
+@pytest.mark.quick("gpu")
 def test_a_take_and_a_restore_on_another_gpu(gpus: GpuEngine) -> None:
     """No step is lost or told twice, and after the restore all go on at the step of the take."""
     engine = gpus.engine

@@ -64,6 +64,7 @@ def test_a_flipped_bit(engine: Engine, kind: str) -> None:
     engine.assert_clean()
 
 
+@pytest.mark.quick("P7")
 def test_a_missing_pack(engine: Engine) -> None:
     snapshot = taken(engine)
     objects(engine, "packs")[0].unlink()
@@ -84,6 +85,7 @@ def test_the_repository_is_gone_or_is_none(engine: Engine) -> None:
     engine.wait_lines("other", 5)
 
 
+@pytest.mark.quick("P3")
 def test_a_full_store_costs_the_snapshot_and_not_the_job(engine: Engine) -> None:
     engine.counter()
     small = engine.folder / "small"

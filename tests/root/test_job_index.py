@@ -10,6 +10,7 @@ from tests.users import Users
 pytestmark = pytest.mark.root
 
 
+@pytest.mark.quick("P12")
 def test_one_users_jobs_neither_hide_nor_burden_anothers(engine: Engine) -> None:
     users = Users(engine)
     users.ok("run", "--job-id", "nobody.runs", "--", "sleep", "600")

@@ -129,6 +129,7 @@ def stopped(pids: list[int]) -> list[int]:
     return found
 
 
+@pytest.mark.quick("P1")
 @pytest.mark.every_criu
 def test_the_command_of_a_take_dies_in_every_phase(engine: Engine, tables_before: set[str]) -> None:
     take_dies_in_every_phase(engine, tables_before, "command", TAKE_MOMENTS)
@@ -226,6 +227,7 @@ def restore_dies_in_every_phase(
     assert len(engine.log("counter")) > lines
 
 
+@pytest.mark.quick("P4")
 @pytest.mark.every_criu
 @pytest.mark.parametrize("phase", ["stop", "skeleton", "shadow"])
 def test_when_criu_dies_the_report_says_that_the_job_may_be_harmed(

@@ -106,6 +106,7 @@ def test_a_take_whose_caller_is_gone(engine: Engine) -> None:
     assert len(snapshots(engine)) == 1
 
 
+@pytest.mark.quick("policy")
 def test_a_full_store_and_a_job_that_ends(engine: Engine) -> None:
     """The policy tells, the job goes on, and is protected again as soon as there is room."""
     engine.counter()
@@ -136,6 +137,7 @@ def test_a_full_store_and_a_job_that_ends(engine: Engine) -> None:
     assert consecutive(engine.log("counter"))
 
 
+@pytest.mark.quick("resume")
 def test_a_job_goes_on_where_it_was_or_starts(engine: Engine) -> None:
     """What a batch script does, with a notice before the node goes away."""
     words = ["resume-or-run", "--job-id", "counter", "--json"]
@@ -189,6 +191,7 @@ def test_it_stands_for_the_job(engine: Engine) -> None:
     assert consecutive(engine.log("counter"))
 
 
+@pytest.mark.quick("drill")
 def test_a_drill_leaves_no_trace(engine: Engine) -> None:
     """The job goes on meanwhile; what its double writes is seen by nobody."""
     code = (

@@ -42,6 +42,7 @@ def job(engine: Engine) -> Engine:
     return engine
 
 
+@pytest.mark.quick("report")
 def test_a_take_and_its_restore(job: Engine) -> None:
     snapshot = job.take("job")["snapshot"]
     members = report(job)

@@ -60,6 +60,7 @@ def refusal(engine: Engine, *options: str) -> str:
     return done.err
 
 
+@pytest.mark.quick("P8")
 @pytest.mark.parametrize("mode", ["a", "w"])
 def test_links_in_the_place_of_a_file(engine: Engine, home: Path, mode: str) -> None:
     vault = home.parent / "vault"

@@ -78,6 +78,7 @@ def test_three_snapshots_are_restored_separately(engine: Engine) -> None:
     assert firsts[0] < firsts[1] < firsts[2]
 
 
+@pytest.mark.quick("P6")
 def test_stop_kills_the_job_when_its_snapshot_is_durable(engine: Engine) -> None:
     engine.counter()
     report = engine.take("counter", "--stop")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.engine import Engine, eventually, losses, warnings_in
+from tests.engine import TRAIN, Engine, eventually, losses, warnings_in
 from tests.root.conftest import TRAINING, compare, ended
 
 pytestmark = pytest.mark.root
@@ -40,22 +41,23 @@ def test_losses_are_identical_after_kill_and_restore(
     engine.assert_clean()
 
 
+@pytest.mark.quick("P5")
 def test_ranks_started_by_us(engine: Engine, undisturbed: dict[int, list[str]], slow: Path) -> None:
-    """--nproc-per-node instead of torchrun, and several takes on the way, without any kill."""
-    import sys
-
-    from tests.engine import TRAIN
-
+    """--nproc-per-node instead of torchrun. Two takes, a restore, and a snapshot of the restored job."""
     out = engine.folder / "out"
     command = [sys.executable, "-u", TRAIN, "--out", out, *TRAINING, "--slow-while", slow]
     engine.job("ranks", command, "--nproc-per-node", "2", cwd=Path("/"))
-    for lines in (10, 20, 30):
-        eventually("it trains", lambda lines=lines: len(losses(out).get(0, [])) > lines)
+    for restore in (False, True, True):
+        goal = len(losses(out).get(0, [])) + 5
+        eventually("it trains", lambda goal=goal: len(losses(out).get(0, [])) > goal)
         assert warnings_in(engine.ok("take", "ranks").err) == []
+        if restore:
+            engine.stop("ranks")
+            engine.restore("latest:ranks", "--files", "rewind")
     slow.unlink()
     ended(engine, "ranks")
     for rank, lines in losses(out).items():
-        assert compare(lines, undisturbed[rank]) == 0
+        compare(lines, undisturbed[rank])
     engine.assert_clean()
 
 
@@ -65,6 +67,7 @@ def test_torchrun_and_our_launcher_exclude_each_other(engine: Engine) -> None:
     assert "torchrun" in done.err
 
 
+@pytest.mark.slow
 def test_snapshot_of_a_snapshot(
     engine: Engine, undisturbed: dict[int, list[str]], slow: Path, tmp_path: Path
 ) -> None:

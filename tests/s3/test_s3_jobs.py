@@ -81,6 +81,7 @@ def test_a_store_that_comes_back_costs_only_time(engine: Engine, proxy: Proxy, p
     engine.assert_clean()
 
 
+@pytest.mark.quick("P11", "s3")
 def test_a_store_that_stays_away_loses_the_snapshot_not_the_job(
     engine: Engine, proxy: Proxy, place: str
 ) -> None:
