@@ -1,9 +1,7 @@
-"""What every failure of cw-snapshot has in common: a message, evidence, a fix, an exit code.
+"""The base class of all our errors, and the exit codes. An error has a message, evidence, a fix and a code.
 
-A leaf: every room imports it, it imports none. The class docstring is the message that the
-user reads; see :class:`CwError`.
-
-Internal: the public API is what `cw_snapshot` itself exports.
+Every other package may import this one. An error's class docstring is the message that the user reads; see
+:class:`CwError`. The public API is only what `cw_snapshot` itself exports.
 """
 
 from cw_snapshot._system import missing_calls

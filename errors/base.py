@@ -17,23 +17,23 @@ class ExitCode(IntEnum):
     INTERNAL = 1
     USAGE = 2
     REFUSED = 3
-    """Refused by preflight; the job was not touched."""
+    """A check refused the command before it began; the job was not touched."""
     ABORTED = 4
     """Aborted before the snapshot was complete; the job keeps running."""
     LOST = 5
     """The job keeps running, but its snapshot was lost after the pause had ended."""
     NOT_FOUND = 6
     INTEGRITY = 7
-    """Damaged, foreign or wrongly keyed data."""
+    """Stored data is damaged or is not ours, or the key is wrong."""
     UNREACHABLE = 8
     """The store does not answer."""
     NOT_PERMITTED = 9
     HARMED = 10
     """The job may be harmed. The report says how."""
     WARNINGS = 20
-    """`doctor` and `links --test` only."""
+    """The checks passed, with warnings. Only `doctor` and `network test` use it."""
     FAILURES = 21
-    """`doctor` and `links --test` only."""
+    """A check failed. Only `doctor` and `network test` use it."""
     AGAIN = 75
     """The job was saved and killed because its node is being reclaimed: start it again. EX_TEMPFAIL of
     sysexits.h, which schedulers know."""
@@ -97,7 +97,7 @@ def _bare(kind: type[CwError], message: str) -> CwError:
 
 
 def _plain(value: object) -> object:
-    """The value with text in place of every object that might not survive pickling."""
+    """Return the value with text in place of every object that might not survive pickling."""
     if isinstance(value, dict):
         return {key: _plain(one) for key, one in value.items()}
     if isinstance(value, list | tuple):

@@ -95,7 +95,8 @@ def restore(
 
 
 def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list[Snapshot]:
-    """All snapshots or those of one job, oldest first. One whose commit is damaged is logged and left out.
+    """List all snapshots or those of one job, oldest first. A snapshot whose commit is damaged is logged and
+    left out.
 
     :raises CwError: the repository can't be read.
     """
@@ -109,7 +110,7 @@ def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list
 
 
 def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
-    """The jobs of this machine, and those that it started on nodes of a cluster.
+    """List the jobs of this machine, and those that it started on nodes of a cluster.
 
     :param ended: include jobs that have ended or are lost.
     :raises CwError: the state directory can't be read.
@@ -137,7 +138,7 @@ def _row(kind: type[_Row], document: Mapping[str, Any], time: str) -> _Row:
 
 
 def _environment(settings: Options) -> dict[str, str]:
-    """Settings travel as variables: every user of the machine can read a command line."""
+    """Return the child's environment with the settings in it. Any user could read them on a command line."""
     found = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # see cli/entry.py
     for name, value in settings.items():
         if name not in Options.__annotations__:
@@ -152,7 +153,7 @@ def _environment(settings: Options) -> dict[str, str]:
 
 
 def _memory_file() -> BinaryIO:
-    """Unlike a pipe it never blocks its writer, whatever becomes of us."""
+    """Create an anonymous file for the child's output. Unlike a pipe, it never blocks the child."""
     return os.fdopen(os.memfd_create("cw-snapshot"), "w+b")
 
 

@@ -23,7 +23,7 @@ class Options(TypedDict, total=False):
     carry_size: int | str
     threads: int
     limit_memory: int | str
-    """Bytes, or a size such as `2G`."""
+    """The memory for buffers: bytes, or a size such as `2G`."""
     compression: Literal["fast", "auto", "small"]
     trust: bool
 
@@ -34,11 +34,13 @@ class Snapshot:
 
     job: str
     snapshot: str
-    """Its id."""
+    """The snapshot's id."""
     name: str | None
     pinned: bool
     marked: bool
-    """It is damaged or failed to restore; `latest:JOB` skips it."""
+    """Whether the snapshot is marked as damaged or as having failed to restore; `latest:JOB` then
+    skips it.
+    """
     incarnation: int
     created: datetime
     nodes: list[str]
@@ -58,7 +60,7 @@ class Job:
     labels: dict[str, str]
     restored_from: str
     nodes: list[str] = field(default_factory=list)
-    """Empty for a job on this machine."""
+    """The nodes that the job runs on; empty for a job on this machine."""
     exit_code: int | None = None
-    """Like `signal`, known only for a job that has ended on this machine."""
+    """The job's exit code. Like `signal`, it is known only for a job that has ended on this machine."""
     signal: int = 0
