@@ -1,6 +1,8 @@
-"""The node engine: one tree -> skeleton + pages, and back.
+"""Takes and restores one tree (a job's processes on one node): tree -> skeleton + pages, and back.
 
-Knows /proc, ptrace, CRIU and GPUs. Knows no network, no store and no other node.
+Start at take/tree_take.py, restore/tree_restore.py or migration/source.py, which drive the other folders.
+containers/ has the checks of a container's mounts and rights.
 
-Internal: the public API is what `cw_snapshot` itself exports.
+This package knows /proc, ptrace, criu and GPUs, but no repository and no other node. It is internal: the
+public API is what `cw_snapshot` itself exports.
 """

@@ -1,4 +1,4 @@
-"""Findings: facts about a job or a machine that a user should know about, with evidence and fix."""
+"""Findings: the results of preflight and other checks of a job or a machine, each with evidence and a fix."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOT_RESTORABLE = "not-restorable"
 _MAX_EVIDENCE = 3
 """The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
 _NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
-"""Codes of what healthy jobs have too: worth knowing, but there is nothing to repair."""
+"""The codes of findings that healthy jobs have too. They are shown as notes, since nothing needs fixing."""
 
 
 class Severity(IntEnum):
@@ -20,21 +20,21 @@ class Severity(IntEnum):
 
     OK = 0
     WARNING = 1
-    """It works, at the stated cost."""
+    """The operation works, at the cost that the finding states."""
     REFUSAL = 2
     """A take would fail: it is refused before anything is stopped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One fact, with the evidence that led to it and what to do about it."""
+    """The result of one check: what was found, the evidence for it, and what to do about it."""
 
     code: str
     """Stable name, for example `io-uring`."""
     severity: Severity
     what: str
     evidence: str = ""
-    """Pid, descriptor, path."""
+    """Where it was found: a pid, descriptor or path."""
     fix: str = ""
 
     def to_json(self) -> dict[str, Any]:
@@ -46,7 +46,7 @@ class Finding:
         return cls(**{**document, "severity": Severity[document["severity"].upper()]})
 
     def at(self, place: str) -> Finding:
-        """The same, with the node or container named in its evidence."""
+        """Return a copy whose evidence begins with the name of a node or container."""
         return replace(self, evidence=f"{place}: {self.evidence}" if self.evidence else place)
 
     def __str__(self) -> str:
@@ -59,7 +59,9 @@ def refusals(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def label(finding: Finding) -> str:
-    """The word for a finding that stops nothing. Warnings are for what the user should act on."""
+    """Return "note" or "warning" for a finding that is no refusal. Warnings are for what the user should act
+    on.
+    """
     return "note" if finding.code in _NOTES and finding.severity is Severity.WARNING else "warning"
 
 
@@ -72,7 +74,7 @@ def merge_similar(findings: Iterable[Finding]) -> list[Finding]:
 
 
 def _join_evidence(evidence: Sequence[str]) -> str:
-    told = [one for one in dict.fromkeys(evidence) if one]
-    if len(told) > _MAX_EVIDENCE + 1:
-        told = [*told[:_MAX_EVIDENCE], f"and {len(told) - _MAX_EVIDENCE} more"]
-    return "; ".join(told)
+    shown = [one for one in dict.fromkeys(evidence) if one]
+    if len(shown) > _MAX_EVIDENCE + 1:
+        shown = [*shown[:_MAX_EVIDENCE], f"and {len(shown) - _MAX_EVIDENCE} more"]
+    return "; ".join(shown)

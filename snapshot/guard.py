@@ -48,9 +48,10 @@ class NoGuardError(CwError):
 
 
 class JobHarmedError(CwError):
-    """The job may have been harmed: the repair was incomplete.
+    """The job may have been harmed: cw-snapshot could not undo all that an interrupted take or restore did to
+    it.
 
-    Fix: watch it; if it fails, restore it from its last snapshot.
+    Fix: watch the job; if it fails, restore it from its last snapshot.
     """
 
     code = "job-harmed"
@@ -83,7 +84,8 @@ _HEARTBEAT_SECONDS = 0.25
 
 
 class Guard:
-    """Watches over one take or restore from before the first SIGSTOP.
+    """Starts the guard of one take or restore, and records for it what it would have to undo. Create it
+    before the first SIGSTOP.
 
     :param kind: `take` or `restore`.
     :param us: pid of the process that does the work.
@@ -129,7 +131,7 @@ class Guard:
                 self._process.stdin.flush()
 
     def record_root(self, pid: int, space: int = 0) -> None:
-        """Name the root of the tree; in a restore its cw-init.
+        """Record the pid of the tree's root; in a restore, that of its cw-init.
 
         :param space: inode of its pid namespace, which identifies its shadows after it has exited.
         """
@@ -138,17 +140,19 @@ class Guard:
         self._notify()
 
     def record_criu(self, pid: int) -> None:
-        """Name the leader of criu's process group."""
+        """Record the pid of the leader of criu's process group."""
         self._write_process("criu", pid)
         self._notify()
 
     def record_criu_table(self, criu_id: str) -> None:
-        """In a restore: the id in the name of the table that criu finds or makes."""
+        """In a restore, record the id in the name of criu's nftables table."""
         self._file.write(f"table {criu_id}\n")
         self._notify()
 
     def record_lock_table(self, table: str) -> None:
-        """Name a move's lock table, before it exists. The guard deletes it unless the job `went`."""
+        """Record the name of a migration's nftables table, before it exists. The guard deletes it unless
+        :meth:`record_resumed` was called.
+        """
         self._file.write(f"lock-table {table}\n")
         self._notify()
 
@@ -161,7 +165,7 @@ class Guard:
         self._file.write(f"orphan {pid}\n")
 
     def record_sockets(self, *sockets: int) -> None:
-        """Name the sockets on which criu waits for us. The guard shuts them down when it takes over."""
+        """Record the sockets on which criu waits for us. The guard shuts them down when it takes over."""
         for fd in sockets:
             self._file.write(f"socket {fd} {os.fstat(fd).st_ino}\n")
 
@@ -181,7 +185,7 @@ class Guard:
     def heartbeats(self) -> Iterator[None]:
         """Send heartbeats while we undo our changes to the job, which may take long.
 
-        :raises GuardActedError: the guard undid them while we were stopped or hung.
+        :raises GuardTookOverError: the guard undid them while we were stopped or hung.
         """
         done = threading.Event()
 
@@ -203,24 +207,28 @@ class Guard:
         self.raise_if_took_over()
 
     def took_over(self) -> bool:
-        """Whether the guard took over the job because we were stopped or hung. If so, this waits until it has
-        finished, and the job is no longer ours. Otherwise it is cheap enough for the pause."""
+        """Return whether the guard took over the job because we were stopped or hung. If so, this waits until
+        it has finished, and the job is no longer ours. Otherwise it is cheap enough for the pause.
+        """
         if self._process is None or self._acted:
             return self._acted
-        told = self._process.stdout
-        assert told is not None
-        if not told.closed:
+        output = self._process.stdout
+        assert output is not None
+        if not output.closed:
             poll = select.poll()
-            poll.register(told, select.POLLIN)
+            poll.register(output, select.POLLIN)
             # A killed guard's end is readable too, but empty.
-            self._acted = bool(poll.poll(0)) and bool(os.read(told.fileno(), 64))
+            self._acted = bool(poll.poll(0)) and bool(os.read(output.fileno(), 64))
         if self._acted:
             self._process.wait()
         return self._acted
 
     def raise_if_took_over(self) -> None:
-        """:raises GuardActedError: the job is not ours any more, and runs.
-        :raises JobHarmedError: … and may have been harmed."""
+        """Raise an error if the guard has taken over the job.
+
+        :raises GuardTookOverError: the guard has resumed the job.
+        :raises JobHarmedError: its repair was incomplete.
+        """
         if self.took_over():
             assert self._process is not None
             with suppress(OSError):
@@ -234,7 +242,9 @@ class Guard:
         self._notify()
 
     def record_gpus(self, *, held: bool) -> None:
-        """Record that this take holds the job's GPUs, even after `went`. The guard does not handle them."""
+        """Record whether this take holds the job's GPUs, which it may do after the job has resumed. Only
+        other takes read this.
+        """
         self._file.write("gpus held\n" if held else "gpus back\n")
 
     @property
@@ -272,15 +282,16 @@ def check_no_overlap(tree: Tree) -> None:
     under :func:`registration_lock`."""
     related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree
-        told = read_guard_file(folder)
-        over = "went" in told and ("gpus held" not in told or "gpus back" in told)
+        output = read_guard_file(folder)
+        over = "went" in output and ("gpus held" not in output or "gpus back" in output)
         if not over and not related.isdisjoint(roots_of(folder)):
             raise TreeBusyError(folder=folder)
 
 
 def roots_of(folder: Path) -> list[int]:
-    """The root pids of an operation's trees, from its work folder; none if it belongs to another
-    container."""
+    """Return the root pids of an operation's trees, from its work folder; none if it belongs to another
+    container.
+    """
     if in_other_pid_namespace(folder):
         return []
     return [int(line.split()[1]) for line in read_guard_file(folder) if line.startswith("root ")]
@@ -327,7 +338,9 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
 
 
 def stop_for_dump(tree: Tree, guard: Guard, limits: TakeLimits, times: PauseTimes, *, alone: bool) -> Tree:
-    """:func:`stop_guarded`, when no data waits in a unix connection that the tree has not accepted."""
+    """Stop the tree like :func:`stop_guarded`, at a moment when no data waits in a unix connection that it
+    has not accepted.
+    """
     return backlog.stop(
         tree,
         lambda running: stop_guarded(running, guard, limits, times),

@@ -1,4 +1,6 @@
-"""Starting trees under cw-init: a job, or the restorer that brings a job back."""
+"""Starting a command under cw-init, the init of a tree's pid namespace: a new job, or the criu that restores
+one.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +26,11 @@ from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
 from cw_snapshot.snapshot.native import (
-    adoption_library,
     as_user_library,
     inside_library,
     orphans_library,
     program,
+    remap_library,
 )
 from cw_snapshot.snapshot.output import disk_reserve
 from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
@@ -72,7 +74,7 @@ class UnknownUserError(CwError):
 
 
 class TasksNotStoppedError(CwError):
-    """Restored tasks did not come back stopped; the half-made tree was removed.
+    """Restored processes ran or died before the restore was complete; the partly restored tree was removed.
 
     Fix: report it with criu's log.
     """
@@ -107,10 +109,10 @@ def find_user(name: str) -> JobUser:
 
 @dataclass(frozen=True, slots=True)
 class LaunchedTree:
-    """A running tree."""
+    """The cw-init and the command of a tree that was started."""
 
     init: int
-    """Pid of its cw-init, as we see it."""
+    """The pid of its cw-init, in our pid namespace."""
     init_starttime: int
     command: int
     """Pid of the job root (or of criu) inside its pid namespace."""
@@ -137,16 +139,16 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
     with os.fdopen(reader) as ready:
         words = [text.strip().split(" ", 2) for text in ready]
     complaint = outer.communicate()[1].decode(errors="replace").strip()
-    told = {w[0]: w[1:] for w in words if w}
-    if "started" not in told or "init" not in told:
-        errno, what = told.get("error", ["0", complaint or "cw-init ended"])
+    values = {w[0]: w[1:] for w in words if w}
+    if "started" not in values or "init" not in values:
+        errno, what = values.get("error", ["0", complaint or "cw-init ended"])
         if what == "exec":
             search = (popen.get("env") or os.environ).get("PATH", "")  # type: ignore[attr-defined]
             raise CommandNotExecutedError(command=command[0], why=os.strerror(int(errno)), search=search)
         reason = f"{what}: {os.strerror(int(errno))}" if errno != "0" else what
         raise LaunchFailedError(command=command[0], why=reason)
-    init = int(told["init"][0])
-    return LaunchedTree(init, procfs.read_stat(init).starttime, int(told["started"][0]))
+    init = int(values["init"][0])
+    return LaunchedTree(init, procfs.read_stat(init).starttime, int(values["started"][0]))
 
 
 def launch_job(
@@ -209,11 +211,11 @@ def start_restorer(
     :param folder: the images, in a work folder.
     :param last_pid: criu and its helpers take the pids after this one.
     :param until: as in :func:`launch_job`.
-    :param steps: descriptor of the table by which the tasks adopt memory.
+    :param steps: descriptor of the table by which the tasks remap staged memory.
     :param container: descriptors of the container to restore into, by cw-init's options.
     :param owner: the uid that gets the tree's new session keyring.
     :param inherited: as in :func:`launch_job`.
-    :returns: last of the three, criu's descriptor of `folder`.
+    :returns: the tree, the session with criu, and criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
     options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
@@ -221,12 +223,12 @@ def start_restorer(
         options.append(f"--owner={owner}")
     if inherited:
         options += inherited.for_restore().options()
-    told = {**_CRIU_ENVIRONMENT, **environment}
+    values = {**_CRIU_ENVIRONMENT, **environment}
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     opened, fds = ExitStack(), []
 
     def passed(fd: int) -> int:
-        """A copy for criu, above the numbers that cw-init overwrites."""
+        """Duplicate a descriptor for criu, above the numbers that cw-init overwrites."""
         fds.append(copy := fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, OFFERED_STDIO + 3))
         opened.callback(os.close, copy)
         return copy
@@ -236,23 +238,23 @@ def start_restorer(
         images_fd = passed(folder_fd)
         preload: Path | str | None = None
         if ARM:  # criu_cow_c/base/sve.h
-            preload = adoption_library()
+            preload = remap_library()
         if steps is not None:
-            preload = adoption_library()
-            told |= {"CW_ADOPT": str(passed(steps)), "CW_ADOPT_KDAT": str(folder.parent)}
+            preload = remap_library()
+            values |= {"CW_ADOPT": str(passed(steps)), "CW_ADOPT_KDAT": str(folder.parent)}
         if container:
             preload = f"{inside_library()}:{preload or ''}"
-            told["CRIU_LIBS_DIR"] = str(inside_library().parent)
+            values["CRIU_LIBS_DIR"] = str(inside_library().parent)
             for option, given in container.items():
                 options.append(f"--{option}={','.join(map(str, given))}")
                 fds += given
-        told["CW_IMAGES"] = str(images_fd)
+        values["CW_IMAGES"] = str(images_fd)
         preload = f"{as_user_library()}:{orphans_library()}:{preload or ''}"
         command = criu.command("swrk", str(passed(theirs.fileno())), preload=preload)
         session = CriuSession(
             ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )
-        return _start("restore", options, command, env=told, cwd="/", pass_fds=fds), session, images_fd
+        return _start("restore", options, command, env=values, cwd="/", pass_fds=fds), session, images_fd
     except BaseException:
         ours.close()
         raise
@@ -262,7 +264,9 @@ def start_restorer(
 
 
 def restored_tree(launched: LaunchedTree, folder: Path) -> tree.Tree:
-    """The tasks that criu has made from the images in `folder`. criu itself may still be their sibling."""
+    """Return the tasks that criu has made from the images in `folder`. criu itself may still be their
+    sibling.
+    """
     adopted = []
     for pid in orphans.read(folder):
         with suppress(procfs.ProcessGoneError):  # a root that is a subreaper may have it now
@@ -289,7 +293,9 @@ def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree
 
 
 def _outputs(command: str, status: Path, log: Path) -> list[str]:
-    """cw-init follows no symbolic link to what it writes, so the administrator's are resolved here."""
+    """Return cw-init's options for its log and status files. It follows no symbolic link, so the
+    administrator's links are resolved here.
+    """
     try:
         status, log = _resolved(status), _resolved(log)
         return [f"--status={status}", f"--stdout={log}", *disk_reserve.init_options(log, status)]
@@ -323,7 +329,7 @@ def wait_for_exit(launched: LaunchedTree, limit: timedelta) -> None:
 
 
 def host_pid(init: int, ns_pid: int) -> int:
-    """The pid that we see for the child of a cw-init which has `ns_pid` inside."""
+    """Return our pid for the child of a cw-init that has the pid `ns_pid` in its own namespace."""
     for pid in procfs.children(init):
         with suppress(procfs.ProcessGoneError):  # others may exit, as criu does after the restore
             if procfs.ns_pid(pid) == ns_pid:

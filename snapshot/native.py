@@ -1,4 +1,4 @@
-"""Locating the C parts, and the outside programs that we use."""
+"""Locating our compiled programs and libraries, and the system tools that we run."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from cw_snapshot.errors import NativePartsMissingError
 
 
 def native_dir() -> Path:
-    """Folder of cw-init, cw-keeper, cw-ranks and criu-plugins/. `CW_SNAPSHOT_NATIVE_DIR`
-    names another one (tests with sanitizer builds)."""
+    """Return the folder of our compiled programs and libraries. `CW_SNAPSHOT_NATIVE_DIR` overrides it, for
+    sanitizer builds.
+    """
     override = os.environ.get("CW_SNAPSHOT_NATIVE_DIR")
     installed = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native")
     folder = Path(override).expanduser() if override else installed
@@ -23,69 +24,72 @@ def native_dir() -> Path:
 
 
 def program(name: str) -> str:
-    """Path of one of our programs."""
+    """Return the path of one of our compiled programs."""
     return str(native_dir() / name)
 
 
 def plugin_dir() -> Path:
-    """Folder that holds the CRIU plugin and nothing else."""
+    """Return the folder that holds the criu plugin and nothing else."""
     return native_dir() / "criu-plugins"
 
 
 def plugin_path() -> Path:
-    """The library that is both preloaded into criu and loaded by it as a plugin: one path, so
-    that both are one instance."""
+    """Return the library that criu both preloads and loads as a plugin. One path makes both one instance."""
     return plugin_dir() / "cw_cow.so"
 
 
-def adoption_library() -> Path:
-    """The library that is preloaded into a criu which gets pages ahead of its request."""
+def remap_library() -> Path:
+    """Return the library that is preloaded into a restoring criu to stage and remap pages."""
     return native_dir() / "cw_adopt.so"
 
 
 def orphans_library() -> Path:
-    """The library that makes a restoring criu give a job's orphans back to init."""
+    """Return the library that makes a restoring criu give a job's orphans back to init."""
     return native_dir() / "cw_orphans.so"
 
 
 def as_user_library() -> Path:
-    """The library that makes a restoring criu bind sockets and recreate deleted files as the job's owner."""
+    """Return the library that makes a restoring criu bind sockets and recreate deleted files as the job's
+    owner.
+    """
     return native_dir() / "cw_as_user.so"
 
 
 def outside_library() -> Path:
-    """The library that is preloaded into a criu which dumps a container's tree."""
+    """Return the library that is preloaded into a criu which dumps a container's tree."""
     return native_dir() / "cw_outside.so"
 
 
 def inside_library() -> Path:
-    """The library that leads a restoring criu into a container: preloaded, and its only plugin."""
+    """Return the library that leads a restoring criu into a container: preloaded, and its only plugin."""
     return native_dir() / "criu-inside" / "cw_inside.so"
 
 
 def net_plugin() -> Path:
-    """The NCCL net plugin that survives dead links."""
+    """Return the NCCL net plugin that survives dead links."""
     return native_dir() / "libnccl-net-cwsnap.so"
 
 
 def profiler_plugin() -> Path:
-    """The NCCL profiler plugin that measures how long each rank waits."""
+    """Return the NCCL profiler plugin that measures how long each rank waits."""
     return native_dir() / "libnccl-profiler-cwsnap.so"
 
 
 def nccl_library() -> Path:
-    """The library that is preloaded into GPU jobs. libcwnccl-named.so and libcwverbs.so are beside it."""
+    """Return the library that is preloaded into GPU jobs. libcwnccl-named.so and libcwverbs.so are
+    beside it.
+    """
     return native_dir().absolute() / "libcwnccl.so"
 
 
 def bundle_dir() -> Path:
-    """The folder of our own criu. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
+    """Return the folder of our own criu. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
     override = os.environ.get("CW_SNAPSHOT_CRIU_BUNDLE")
     return Path(override).expanduser() if override else Path(sys.prefix) / "lib" / "cw-snapshot" / "criu"
 
 
 def loader_in(folder: Path) -> Path:
-    """The ld.so of a folder like :func:`bundle_dir`. The libraries are beside it."""
+    """Return the ld.so of a folder like :func:`bundle_dir`. The libraries are beside it."""
     machine = os.uname().machine
     name = "ld-linux-aarch64.so.1" if machine == "aarch64" else "ld-linux-x86-64.so.2"
     return folder / "usr/lib" / f"{machine}-linux-gnu" / name
@@ -98,8 +102,8 @@ def search_path() -> list[str]:
 
 
 def tool(name: str, path: str | None = None) -> str:
-    """This machine's nft, ip, nsenter or unshare; else the one that came with our criu; else `name`.
-    BusyBox's lack options that we need, so they come last.
+    """Return the path of nft, ip, nsenter or unshare: this machine's, else the one that came with our criu,
+    else just `name`. BusyBox's lack options that we need, so they come last.
 
     :param path: where to look instead of :func:`search_path`.
     """
@@ -110,7 +114,7 @@ def tool(name: str, path: str | None = None) -> str:
 
 
 def with_library(library: str, command: list[str]) -> list[str]:
-    """`command`, started with our criu's libraries if this machine lacks `library`."""
+    """Return `command`, changed to run with our criu's libraries if this machine lacks `library`."""
     try:
         ctypes.CDLL(library)
     except OSError:

@@ -1,4 +1,4 @@
-"""Ways in which taking one tree fails while it is stopped."""
+"""The errors of a take that fails while the tree is stopped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ class TreeChangedError(CwError):
 
 
 class ShadowMakerFailedError(CwError):
-    """The shadow maker had to leave a task of the job changed; it was repaired from the journal.
+    """Making a shadow failed and left a process of the job modified; the process was repaired, and no
+    snapshot was made.
 
     Fix: take again.
     """

@@ -11,8 +11,8 @@ GPU_UNLOCK_LIMIT = timedelta(seconds=30)
 
 
 def gpu_copy_limit(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
-    """Time limit for copying this much GPU memory one way: twice the time at the slowest rate that users
-    report (1.1 GB/s), or at the measured rate.
+    """Return the time limit for copying this much GPU memory one way: twice the time at the slowest rate that
+    users report (1.1 GB/s), or at the measured rate.
 
     :param seconds_per_byte: measured, to the host and back.
     """
@@ -25,7 +25,7 @@ class TakeLimits:
 
     open: timedelta
     stop: timedelta
-    """Per attempt."""
+    """The limit for each attempt to stop the tree."""
     stop_tries: int
     skeleton: timedelta
     shadow: timedelta
@@ -34,7 +34,9 @@ class TakeLimits:
     give_up: timedelta
     """How long criu may take to abort cleanly before it is killed."""
     pause: timedelta | None
-    """Counted from the first SIGSTOP; the take aborts after it. None if the job won't resume anyway."""
+    """The limit for the whole pause, from the first SIGSTOP; the take aborts after it. None if the job won't
+    resume anyway.
+    """
     gpu_seconds_per_byte: float = 0.0
     """The round-trip time of GPU memory to the host, measured in earlier takes."""
 
@@ -57,7 +59,7 @@ class PauseTimes:
     frozen: float = 0.0
     dumped: float = 0.0
     read: float = 0.0
-    """Files and mappings that must be read during the stop have been read."""
+    """When the files and mappings that must be read during the pause had been read."""
     shadowed: float = 0.0
     went: float = 0.0
 
@@ -65,7 +67,7 @@ class PauseTimes:
         setattr(self, name, time.monotonic() - self.begin)
 
     def remaining(self, pause: timedelta) -> timedelta:
-        """What is left of a pause that may last so long."""
+        """Return how much is left of a pause whose limit is `pause`."""
         return max(pause - timedelta(seconds=time.monotonic() - self.begin), timedelta())
 
     def to_json(self) -> dict[str, float]:

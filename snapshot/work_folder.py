@@ -3,8 +3,8 @@
 The lock dies with its holder, so we can recognize a folder left by any dead process.
 
 Anybody can create names in /dev/shm, so a folder counts only if we own it and nobody else can write it. Work
-folders live in a private *home* there, which is never removed. The sticky bit keeps others from renaming it,
-so paths below a checked home are safe to use.
+folders live in a private base folder there, which is never removed. The sticky bit keeps others from renaming
+it, so paths below a checked base folder are safe to use.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
 
 GUARD_FILE = "guard"
-"""Describes the running operation; if it is missing, the operation has ended."""
+"""The file in which an operation records its state for the guard. If it is missing, the operation
+has ended.
+"""
 
 
 class UnsafeTmpfsError(CwError):
@@ -42,7 +44,9 @@ class UnsafeTmpfsError(CwError):
 
 
 def why_unsafe() -> str | None:
-    """Why others can rename our entries in the tmpfs (inode(7), the sticky bit); None if they can't."""
+    """Return why others can rename our entries in the tmpfs (inode(7), the sticky bit); None if
+    they can't.
+    """
     seen = PARENT.stat()
     if seen.st_uid not in (0, os.geteuid()):
         return f"{PARENT} belongs to uid {seen.st_uid}"
@@ -52,7 +56,9 @@ def why_unsafe() -> str | None:
 
 
 def _open_ours(path: Path, forbidden: int = _OTHERS_WRITE) -> int | None:
-    """A descriptor of a folder that we own and that has none of the `forbidden` mode bits; else None."""
+    """Return a descriptor of a folder that we own and that has none of the `forbidden` mode bits;
+    else None.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
@@ -79,13 +85,15 @@ def _base_folder_name() -> str:
 
 
 def _base_folders() -> list[Path]:
-    """Our homes, usually just one. Commands that find its name taken at the same moment each create their
-    own."""
+    """Return our base folders, usually just one. Commands that find the usual name taken at the same moment
+    each create their own.
+    """
     return _ours_in(PARENT, _base_folder_name(), _OTHERS_ANY)
 
 
 def private_base_folder() -> Path:
-    """Where new work folders go. If another user has taken the usual name, it gets one that nobody can guess.
+    """Return the folder for new work folders, and create it if needed. If another user has taken the usual
+    name, it gets one that nobody can guess.
 
     :raises UnsafeTmpfsError: no name there is safe.
     """
@@ -99,13 +107,13 @@ def private_base_folder() -> Path:
 
 
 def work_folder_of(name: str) -> Path:
-    """Where the work folder of an operation is while it is under way."""
+    """Return the path of an operation's work folder, which exists while the operation runs."""
     name = f"{_PREFIX}{name}"
     return next((path for path in work_folders() if path.name == name), None) or private_base_folder() / name
 
 
 class WorkFolder:
-    """A new folder of ours, 0700."""
+    """Creates and locks the private (0700) work folder of one take or restore."""
 
     def __init__(self, name: str) -> None:
         self.path = private_base_folder() / f"{_PREFIX}{name}"
@@ -121,7 +129,7 @@ class WorkFolder:
 
 
 def _lock(path: Path, how: int) -> int | None:
-    """A descriptor that holds the lock of a work folder; None if the folder is gone or not ours.
+    """Return a descriptor that holds the lock of a work folder; None if the folder is gone or not ours.
 
     :param how: flags for flock.
     :raises BlockingIOError: somebody else holds it, and `how` is non-blocking.
@@ -140,7 +148,9 @@ def _lock(path: Path, how: int) -> int | None:
 
 
 def read_guard_file(path: Path) -> list[str]:
-    """The facts recorded for the guard (docs/internals/guard.md); none once it has finished."""
+    """Return the lines that an operation has recorded for its guard (docs/internals/guard.md); none once it
+    has finished.
+    """
     try:
         if (fd := _open_ours(path)) is None:
             return []
@@ -155,10 +165,11 @@ def read_guard_file(path: Path) -> list[str]:
 
 
 def in_other_pid_namespace(path: Path) -> bool:
-    """Whether an operation's pids belong to another pid namespace, that of a container that shares our tmpfs.
-    We can't repair its job from here."""
-    told = [line for line in read_guard_file(path) if line.startswith("seen-from ")]
-    return bool(told) and told[-1] != f"seen-from {procfs.own_pid_namespace()}"
+    """Return whether an operation's pids belong to another pid namespace, that of a container that shares our
+    tmpfs. We can't repair its job from here.
+    """
+    lines = [line for line in read_guard_file(path) if line.startswith("seen-from ")]
+    return bool(lines) and lines[-1] != f"seen-from {procfs.own_pid_namespace()}"
 
 
 def remove_folder(path: Path) -> None:
@@ -173,18 +184,19 @@ def remove_folder(path: Path) -> None:
 
 
 def abandoned_folders() -> list[Path]:
-    """Work folders whose owner and guard have both died."""
+    """Return the work folders whose operation and guard have both died."""
     return [path for path in work_folders() if not _in_use(path)]
 
 
 def folders_in_use() -> list[Path]:
-    """Work folders of takes and restores that are under way."""
+    """Return the work folders of takes and restores that are running."""
     return [path for path in work_folders() if _in_use(path)]
 
 
 def work_folders() -> list[Path]:
-    """Work folders of all operations on this node, including dead ones. Older versions made theirs directly
-    in the tmpfs."""
+    """Return the work folders of all operations on this node, including dead ones. Older versions made theirs
+    directly in the tmpfs.
+    """
     if why_unsafe():
         return []
     return [path for folder in (*_base_folders(), PARENT) for path in _ours_in(folder, _PREFIX)]
@@ -197,7 +209,7 @@ def _in_use(path: Path) -> bool:
 
 @contextmanager
 def lock_if_abandoned(path: Path) -> Iterator[bool]:
-    """Lock a work folder whose owner and guard may have died; yields whether they have."""
+    """Try to lock a work folder, and yield whether its operation and its guard have both died."""
     try:
         fd = _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -210,7 +222,7 @@ def lock_if_abandoned(path: Path) -> Iterator[bool]:
 
 
 def _guard_is_alive(path: Path) -> bool:
-    """Whether the guard is alive. It takes the lock only a moment after its command has died."""
+    """Return whether the guard is alive. It takes the lock only a moment after its command has died."""
     for line in read_guard_file(path):
         if line.startswith("guard "):
             _, pid, start = line.split()
@@ -222,7 +234,7 @@ def _guard_is_alive(path: Path) -> bool:
 
 @contextmanager
 def registration_lock() -> Iterator[None]:
-    """Held while an operation checks the others on this node and registers its own work folder."""
+    """Hold the node-wide lock under which an operation checks for others and creates its work folder."""
     private_base_folder()
     with ExitStack() as held:
         for home in _base_folders():  # every list has the oldest, and the same order

@@ -1,7 +1,8 @@
 """Keeping a restored job within the rights of its new container.
 
-criu gives every thread what the images say. Ids and capabilities that the placeholder lacks are refused,
-because the job may rely on them. Everything that only confines the job is tightened in the images.
+criu gives every thread the rights that are in its images. Ids and capabilities that the new container's
+waiting process (the placeholder) lacks are refused, because the job may rely on them. Restrictions (seccomp
+filters, limits, labels) are tightened in the images to match the placeholder's.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _INET_SOCKET = 4
 
 
 def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
-    """The images of a process's threads, the main thread first. A zombie has none."""
+    """Yield the path and content of each thread's core image, the main thread first. A zombie has none."""
     if not images.has_memory(folder, task.ns_pid):
         return  # criu leaves its list of threads uninitialized
     for tid in dict.fromkeys((task.ns_pid, *task.threads)):
@@ -32,7 +33,7 @@ def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
 
 
 def required_rights(folder: Path) -> dict[str, Any]:
-    """The uids, gids and capabilities of all threads in the images, as the metadata records them."""
+    """Return the uids, gids and capabilities of all threads in the images, as the metadata records them."""
     creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
     capabilities = 0
     for one in creds:
@@ -45,9 +46,7 @@ def required_rights(folder: Path) -> dict[str, Any]:
 
 
 def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> list[Finding]:
-    """A refusal for each of :func:`required_rights` that the placeholder could not give to a child of its
-    own.
-    """
+    """Return a refusal for each id or capability that the job needs and the new container can't give."""
     lines = [
         f"the job has {kind} {number}, the container {own}"
         for kind, own, any_other in (("uid", given.uid, SETUID), ("gid", given.gid, SETGID))
@@ -62,7 +61,7 @@ def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> l
 
 
 def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> list[Finding]:
-    """A refusal if the job has capabilities that our criu would lack, and so could not give back."""
+    """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
     if not (lacking := needed["capabilities"] & ~ours.reachable):
         return []
     what = "the job has capabilities that cw-snapshot itself lacks here"
@@ -77,10 +76,11 @@ def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> li
 def tighten(
     folder: Path, given: ProcessRights, filters: Sequence[bytes], label: lsm.SecurityLabel | None
 ) -> None:
-    """Give every thread the placeholder's confinement.
+    """Edit the images so that every thread is as confined as the placeholder.
 
-    :param filters: its seccomp programs, oldest first. They are added to those that a thread has.
-    :param label: the one that criu is to set; None if the job is to inherit criu's.
+    :param filters: the placeholder's seccomp programs, oldest first. They are added to those that a thread
+        has.
+    :param label: the security label that criu is to set; None if the job is to inherit criu's.
     """
     _remove_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
     (seccomp,) = images.load(folder / "seccomp.img", "seccomp", "seccomp_entry")
@@ -99,7 +99,7 @@ def tighten(
 
 
 def _remove_labels(folder: Path, of_sockets: str) -> None:
-    """Remove what the images say of the old node's security module.
+    """Remove the old node's AppArmor or SELinux labels from the images.
 
     criu refuses labels of another module than the image's (criu/lsm.c, validate_lsm), loads the policies
     of apparmor.img into the kernel, and gives sockets their old SELinux context, which is another pod's.
@@ -131,7 +131,9 @@ def _tighten_credentials(creds: Any, given: ProcessRights, label: str) -> None:
 
 
 def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
-    """Returns whether the other threads get this one's filters (criu/seccomp.c, try_use_tsync)."""
+    """Add seccomp filters to a thread's image. Return whether criu applies them to the process's other
+    threads too (criu/seccomp.c, try_use_tsync).
+    """
     if thread.seccomp_mode == _STRICT:
         return False
     chain: dict[int, Any] = {}

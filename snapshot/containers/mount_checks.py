@@ -24,27 +24,27 @@ def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
 
 
 def check_volumes(
-    then: Mapping[str, Any], held: Collection[str], now: Container, root: Root
+    recorded: Mapping[str, Any], held: Collection[str], now: Container, root: Root
 ) -> Iterator[Finding]:
     """A refusal for each missing volume in which the job holds something, and a warning for each other.
 
     :param then: the metadata's `container`. Older snapshots count some of the runtime's mounts as volumes.
     """
     mounted = {_resolve_mount_point(volume.destination, root) for volume in now.volumes}
-    volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in then["volumes"]}
+    volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in recorded["volumes"]}
     used = {innermost(path, volumes): path for path in held}
     for point, volume in volumes.items():
         if point in mounted or is_runtime_mount(volume["destination"]):
             continue
-        told = f"{volume['source']} at {volume['destination']}"
+        evidence = f"{volume['source']} at {volume['destination']}"
         if point in used:
-            what, told = "the container lacks a volume of the job", f"{told}, for {used[point]}"
+            what, evidence = "the container lacks a volume of the job", f"{evidence}, for {used[point]}"
             fix = "start a container that has this volume, or a copy of it, at the same place"
-            yield Finding("volume", Severity.REFUSAL, what, told, fix)
+            yield Finding("volume", Severity.REFUSAL, what, evidence, fix)
         else:
             what = "the container lacks a volume of the old one; the job has nothing open in it"
             fix = "if the job reads or writes there later, restore it into a container that has the volume"
-            yield Finding(UNUSED_VOLUME_CODE, Severity.WARNING, what, told, fix)
+            yield Finding(UNUSED_VOLUME_CODE, Severity.WARNING, what, evidence, fix)
 
 
 def _resolve_mount_point(destination: str, root: Root) -> str:

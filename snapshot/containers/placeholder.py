@@ -1,4 +1,4 @@
-"""The process that stands for a new container in a restore."""
+"""The placeholder: the process that waits in a new container until a job is restored into it."""
 
 from __future__ import annotations
 
@@ -13,4 +13,6 @@ class Placeholder:
     pid: int
     starttime: int
     tether: int = -1
-    """Its descriptor of the socket on which it talks to cw-init (criu_cow_c/init/init_container.h), or -1."""
+    """The placeholder's descriptor of its socket to cw-init (criu_cow_c/init_container.h); -1 if it
+    has none.
+    """

@@ -1,4 +1,6 @@
-"""Containers that we can't take from the node or restore into, and what can't be taken in any."""
+"""Preflight checks of a container's user namespace, ptrace capability and SysV IPC. For mounts, see
+mount_checks.py.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
 
 PTRACE_CODE = "container-ptrace"
-"""Of the refusal that the setting `trusted_owners` lifts."""
+"""The code of the refusal that the setting `trusted_owners` lifts."""
 _OWN_IDS = (
     "run it with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: without "
     "--fakeroot), or in a container without a user namespace"
@@ -25,7 +27,8 @@ _SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory s
 
 
 def hard_refusals(pid: int) -> list[Finding]:
-    """Refusals that no option overrides, about the container of a job's root or of a placeholder.
+    """Return the refusals about a process's container that not even `--force` overrides. The process is a
+    job's root or a placeholder.
 
     :raises OSError, ProcessGoneError: the process has exited.
     """
@@ -50,7 +53,9 @@ def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
 
 
 def _id_mapping_problem(pid: int) -> str:
-    """Why a process would not be the same without its user namespace, which a restore leaves out."""
+    """Return why a process depends on its user namespace, which a restore does not recreate; empty if it
+    doesn't.
+    """
     for kind in ("uid", "gid"):
         ranges = [line.split() for line in (PROC / str(pid) / f"{kind}_map").read_text().splitlines()]
         if not ranges:
@@ -72,9 +77,11 @@ def _has_proc(pid: int) -> bool:
 
 
 def can_trace_us(pid: int) -> bool:
-    """Whether a container could take over the criu and cw-init that join the pid namespace of its process.
+    """Return whether a container could take over the criu and cw-init that join the pid namespace of its
+    process.
 
-    Runtimes are asked too: that process may have dropped what others there still have.
+    We also read the runtime's configuration, because that process may have dropped a capability that others
+    in the container still have.
     """
     if (space := procfs.namespace(pid, "pid")) == procfs.own_pid_namespace():
         return False  # it gains nothing: root's processes are in its sight anyway
@@ -87,7 +94,7 @@ def can_trace_us(pid: int) -> bool:
 
 
 def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """About a tree in the container whose first process is `init`."""
+    """Yield the findings about a tree in the container whose first process is `init`."""
     with suppress(procfs.ProcessGoneError):
         if can_trace_us(init):
             yield Finding(
@@ -113,10 +120,14 @@ def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def _check_sysv_ipc(pid: int) -> list[Finding]:
-    """Only warnings: the kernel does not say who holds an id, and a pod's containers share the namespace."""
+    """Warn about SysV IPC objects in a process's ipc namespace.
+
+    They are no refusals, because the kernel does not say who uses an object, and a pod's containers share the
+    namespace.
+    """
     with in_namespace("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
         tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
-    what = "the container's SysV IPC objects are not carried: a restored job that uses one gets EINVAL"
+    what = "the container's SysV IPC objects are not saved: a restored job that uses one gets EINVAL"
     fix = "`ipcs` in the container lists them; if they are the job's, use POSIX semaphores, pipes or /dev/shm"
     lines = [f"{len(rows)} {_SYSV[kind]}(s)" for kind, rows in tables.items() if rows]
     return [Finding("sysv-left", Severity.WARNING, what, line, fix) for line in lines]

@@ -21,16 +21,14 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 NULL = 3
-"""In place of a stream's number: /dev/null."""
+"""The stream number that stands for /dev/null."""
 _NULL_DEVICE = os.makedev(1, 3)
-_REG = 1
-"""criu/images/fdinfo.proto, fd_types."""
 _GONE = (procfs.ProcessGoneError, OSError)
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerStdio:
-    """What a tree has open from outside its container."""
+    """The pipes and files that a tree has open from outside its container."""
 
     streams: dict[str, int] = field(default_factory=dict)
     """0, 1, 2 or :data:`NULL`, by criu's name for the pipe or file."""
@@ -38,7 +36,7 @@ class ContainerStdio:
 
     @property
     def external(self) -> list[str]:
-        """For criu's option of that name."""
+        """The files to declare with criu's option `external`."""
         return [name for name in self.streams if name.startswith("file[")]
 
 
@@ -73,7 +71,9 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
 def _external_descriptors(
     pid: int, mounts: set[int]
 ) -> Iterator[tuple[procfs.OpenDescriptor, str, os.stat_result]]:
-    """Pipes, and files on other mounts, with criu's names (criu/files-reg.c, dump_one_reg_file)."""
+    """Yield a process's pipes, and its files on mounts outside `mounts`, each with criu's name for it
+    (criu/files-reg.c, dump_one_reg_file).
+    """
     with suppress(*_GONE):
         for one in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
             link = procfs.PROC / str(pid) / "fd" / str(one.fd)
@@ -81,14 +81,15 @@ def _external_descriptors(
                 if one.target.startswith("pipe:["):
                     yield one, one.target, link.stat()
                 elif one.target.startswith("/") and not one.target.startswith("/memfd:"):
-                    told = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, one.fd), re.MULTILINE)
-                    if told and (mount := int(told[1])) not in mounts:
+                    match = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, one.fd), re.MULTILINE)
+                    if match and (mount := int(match[1])) not in mounts:
                         file = link.stat()
                         yield one, f"file[{mount:x}:{file.st_ino:x}]", file
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
-    """Make the streams in the images plain files that criu inherits. Returns their numbers by criu's keys.
+    """Edit the images so that criu inherits the new container's streams. Return the stream number for each
+    `inherit_fd` key.
 
     criu would open an inherited pipe anew, as root and with the image's flags (criu/pipes.c, open_pipe). That
     fails for a socket, and would make a file writable that the placeholder may only read.
@@ -108,15 +109,10 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
             continue
         path = os.devnull if number == NULL else f"/proc/cw-stdio/{number}"
         reg = {"id": file_id, "flags": old.flags, "pos": 0, "fown": old.fown, "name": path}
-        plain[file_id] = images.message("fdinfo", "file_entry")(type=_REG, id=file_id, reg=reg)
+        plain[file_id] = images.message("fdinfo", "file_entry")(type=images.FD_REG, id=file_id, reg=reg)
         if number != NULL:
             plain[file_id].reg.ext = True
             keys[path[1:]] = number
     images.store(folder / "files.img", [plain.get(e.id, e) for e in entries])
-    for table in folder.glob("fdinfo-*.img"):
-        descriptors = images.load(table, "fdinfo", "fdinfo_entry")
-        for descriptor in descriptors:
-            if descriptor.id in plain:
-                descriptor.type = _REG
-        images.store(table, descriptors)
+    images.set_descriptor_type(folder, plain, images.FD_REG)
     return keys

@@ -1,4 +1,3 @@
-"""Predicting a take's pause, and shortening it with huge pages.
-
-Never stops a job.
+"""Predicting a take's pause (start at predict.py), and shortening it with huge pages. Nothing here stops a
+job.
 """

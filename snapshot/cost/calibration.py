@@ -1,7 +1,7 @@
 """Measuring this machine's speed at the operations that make up a pause. Takes about 120 ms.
 
-Each figure is the best of several tries: interference can only make a try slower. That has to hold for the
-figures too, because the best one ever measured is kept.
+Each figure is the best of several tries: interference can only make a try slower. Interference must never
+make a figure better, because the best one ever measured is kept.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MOST_OF_A_FORK = 0.2
 
 
 def measure() -> Calibration:
-    """The pace of this machine.
+    """Measure and return this machine's calibration.
 
     :raises OSError: no process can be started, or no memory is left for it.
     """
@@ -45,12 +45,12 @@ def measure() -> Calibration:
 
 
 def page_seconds(empty: float, filled: float) -> float:
-    """Fork time per page, from the seconds of one fork without the pages and one with them."""
+    """Return the fork time per page, from the seconds of one fork without the pages and one with them."""
     return (filled - min(empty, _MOST_OF_A_FORK * filled)) / (_FORK_BYTES // PAGE_SIZE)
 
 
 def cores() -> int:
-    """The number of CPUs that we may use."""
+    """Return the number of CPUs that we may use."""
     return len(os.sched_getaffinity(0))
 
 
@@ -59,7 +59,7 @@ def _best(tries: int, work: Callable[[], float]) -> float:
 
 
 def _fork() -> float:
-    """Seconds to fork this process."""
+    """Return the seconds that forking this process takes."""
     begin = time.perf_counter()
     pid = os.fork()
     if not pid:
@@ -70,7 +70,7 @@ def _fork() -> float:
 
 
 def _write() -> float:
-    """Seconds to write a new file in memory."""
+    """Return the seconds that writing a new file in memory takes."""
     data = bytes(_WRITE_BYTES)
     fd = os.memfd_create("cw-pace", os.MFD_CLOEXEC)
     try:
@@ -82,7 +82,9 @@ def _write() -> float:
 
 
 def _read_proc() -> float:
-    """Seconds to inspect a process in /proc; a proxy for criu's many small queries."""
+    """Return the seconds that reading a process's stat file many times takes. It stands for criu's many small
+    queries.
+    """
     begin = time.perf_counter()
     for _ in range(_PROC_READS):
         fd = os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC)

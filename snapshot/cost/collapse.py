@@ -40,7 +40,7 @@ _PAGES = HUGE_BYTES // PAGE_SIZE
 LEAST_PAGES = _PAGES * 3 // 4
 """The fewest pages a range must have, so that collapsing grows it by at most a third."""
 SECONDS_OF_RANGE = 0.0053
-"""2 GiB took 5.5 s."""
+"""The time to collapse one range. Measured: 2 GiB took 5.5 s."""
 
 
 class _IoVec(ctypes.Structure):
@@ -67,11 +67,11 @@ class CollapseResult:
     """The result of a collapse."""
 
     candidates: int = 0
-    """Ranges of 2 MiB that were worth it."""
+    """How many ranges of 2 MiB were worth collapsing."""
     collapsed: int = 0
-    """Ranges that are huge pages now."""
+    """How many of them are huge pages now."""
     growth_bytes: int = 0
-    """Memory that this has cost at most."""
+    """The most memory that the collapse has cost."""
     failed: Counter[str] = field(default_factory=Counter)
     """Ranges that the kernel refused, by the name of the error: EINVAL where the job forbids huge
     pages, EAGAIN for pages that are in use or pinned, ENOMEM where no huge page is free."""
@@ -92,7 +92,7 @@ class CollapseResult:
 
 
 def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
-    """The aligned ranges inside a mapping of which at least 3/4 are in `runs`."""
+    """Return the aligned ranges inside a mapping of which at least 3/4 are in `runs`."""
     pages: Counter[int] = Counter()
     for begin, size in runs:
         at = begin
@@ -109,7 +109,7 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
 
 
 def planned(candidates: Sequence[CollapseCandidate]) -> CollapseResult:
-    """The most that a collapse would do."""
+    """Return the result that collapsing all candidates would have at most."""
     growth = sum(c.growth_bytes for c in candidates)
     count = len(candidates)
     return CollapseResult(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
@@ -142,7 +142,7 @@ def _of_process(pid: int) -> list[CollapseCandidate]:
 
 
 def _collapse_range(pidfd: int, start: int) -> int:
-    """0 or an error number."""
+    """Collapse the range at `start` into a huge page. Return 0, or an errno."""
     vector = _IoVec(start, HUGE_BYTES)
     done = LIBC.syscall(
         ctypes.c_long(_PROCESS_MADVISE),

@@ -1,8 +1,8 @@
-"""Predicting what a take will cost: the model, from facts about the job and the machine's pace.
+"""The model that predicts what a take will cost, from the tree's size and the machine's calibration.
 
 A pause is the sum of what its parts cost. The constants below are a least-error fit to the pauses of 40 jobs
 that each stress one or two parts, with criu 4.1 on Linux 6.18 (2 cores, AMD EPYC). Each constant covers a
-part in which those pauses differed. Calibration (`machine_pace`) scales them to other machines.
+part in which those pauses differed. Calibration (calibration.py) scales them to other machines.
 """
 
 from __future__ import annotations
@@ -14,33 +14,37 @@ from typing import Any
 _BASE_SECONDS = 0.0075
 """The fixed cost of a pause: criu freezes and exits (4 ms), and we inspect its images and the files."""
 _PROCESS_SECONDS = 0.0023
-"""criu's parasite and files of one process, and the calls that make its shadow."""
+"""The cost of each process: criu's parasite and image files, and the calls that make its shadow."""
 _THREAD_SECONDS = 0.00023
-"""Stopping, seizing and dumping one more thread."""
+"""The cost of stopping, seizing and dumping one more thread."""
 _DESCRIPTOR_SECONDS = 0.000026
-"""criu fetches each descriptor and records it."""
+"""The cost of each descriptor, which criu fetches and records."""
 _CONNECTION_SECONDS = 0.00025
-"""criu puts each connected TCP socket into repair mode and reads its queues."""
+"""The cost of each connected TCP socket, which criu puts into repair mode to read its queues."""
 _MAPPING_SECONDS = 0.000005
-"""criu parses and dumps each mapping, and the fork duplicates it."""
+"""The cost of each mapping, which criu parses and dumps, and the fork duplicates."""
 _BUSY = 0.7
-"""A job that keeps all CPUs busy evicts the kernel and criu from their caches: DDP jobs of 9 processes paused
-1.7 times as long as idle processes of that shape."""
+"""How much a job that keeps all CPUs busy lengthens the pause, by evicting the kernel and criu from the
+caches: DDP jobs of 9 processes paused 1.7 times as long as idle processes of that shape.
+"""
 _ENTRY_SECONDS_PER_BYTE = 0.002 / (1 << 30)
 """Without PAGEMAP_SCAN, criu checks every page of every private mapping, even one that is only reserved. The
 mask reports the pages as absent but does not reduce their number."""
 _COLD_TABLES = 1.4
-"""A large job's page tables are not cached, unlike those of the calibration."""
+"""The slowdown of a large job's fork, whose page tables are not cached like those of the calibration."""
 _HUGE_PAGE_PAGES = 18
 """A huge page costs a fork as much as this many small ones: one entry, and the page table that is kept for
 splitting it (mm/huge_memory.c, copy_huge_pmd). 1 GiB: 1 to 2 ms."""
 _PINNED_COPIES = 3
-"""The kernel copies pinned pages inside fork one by one (mm/memory.c, copy_present_page), and splits
-huge ones first: 1 GiB in 1013 ms, a third of the rate at which a file in memory is written."""
+"""The cost of a pinned byte, relative to writing a file in memory. fork copies pinned pages one by one
+(mm/memory.c, copy_present_page), and splits huge ones first: 1 GiB took 1013 ms.
+"""
 _SHARED_COPIES = 1.7
-"""criu reads shared memory through a mapping of its own and writes it to its images in memory."""
+"""The relative cost of a byte of shared memory, which criu reads through a mapping of its own and writes to
+its images.
+"""
 _CARRIED_COPIES = 1.5
-"""We read files on a tmpfs and private pages of hugetlbfs into memory."""
+"""The relative cost of a byte that we copy in the pause: files on a tmpfs, and private pages of hugetlbfs."""
 
 _GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
 """Round trip to the host, used until a take has measured it. Users report 1 to 5 and 2 to 11 GB/s
@@ -56,17 +60,17 @@ class Calibration:
     page_seconds: float = 68e-9
     """Fork time per 4 KiB page of a small process."""
     byte_seconds: float = 0.33e-3 / _MiB
-    """Writing new pages of a file in memory: about 3 GiB/s."""
+    """The time per byte to write a new file in memory: about 3 GiB/s."""
     look_seconds: float = 6.7e-6
     """Time to read /proc/PID/stat; a proxy for all of criu's kernel queries."""
     cores: int = 1
-    """Forks of several processes run at the same time."""
+    """How many processes can fork at the same time."""
     measured: bool = False
     """False if these are the constants above, from the model's reference machine."""
 
     @property
     def factor(self) -> float:
-        """The kernel's pace at everything but copying, relative to the reference machine."""
+        """The time of a kernel query relative to the reference machine. It scales everything but copying."""
         return self.look_seconds / Calibration().look_seconds
 
 
@@ -83,7 +87,7 @@ class ForkSize:
     """Private memory pinned for DMA (VmPin). A fork copies it instead of sharing it."""
 
     def seconds(self, pace: Calibration) -> tuple[float, float, float]:
-        """Fork time for small pages, huge pages and copies of pinned pages."""
+        """Return the fork's time for small pages, for huge pages and for copies of pinned pages."""
         return (
             self.small_pages * _COLD_TABLES * pace.page_seconds,
             self.huge_pages * _HUGE_PAGE_PAGES * _COLD_TABLES * pace.page_seconds,
@@ -91,14 +95,14 @@ class ForkSize:
         )
 
     def collapsed(self, ranges: int, small_pages: int) -> ForkSize:
-        """The size after replacing the given number of small pages with huge pages."""
+        """Return the size after replacing the given number of small pages with huge pages."""
         small = max(0, self.small_pages - small_pages)
         return replace(self, small_pages=small, huge_pages=self.huge_pages + ranges)
 
 
 @dataclass(frozen=True, slots=True)
 class TreeSize:
-    """The facts about a whole tree that determine the cost of a take."""
+    """The sizes of a tree that determine the cost of a take."""
 
     processes: int
     threads: int
@@ -107,7 +111,7 @@ class TreeSize:
     """Connected TCP sockets."""
     mappings: int
     forks: tuple[ForkSize, ...]
-    """One per process."""
+    """The size of each process's fork."""
     private_bytes: int
     """Private memory; what forked processes still share counts once."""
     shared_bytes: int
@@ -161,11 +165,13 @@ class PauseParts:
     reserved: float = 0.0
     """criu's check of every possible page, on kernels before 6.7."""
     gpus: float = 0.0
-    """GPU memory on its way to the host and back. --max-pause does not bound it."""
+    """Copying GPU memory to the host and back. --max-pause does not bound it."""
     nccl: float = 0.0
-    """Reaching the cut, and destroying, making and connecting the communicators. Nor does it bound this."""
+    """Bringing all ranks to the same NCCL call, and destroying and recreating the communicators. --max-pause
+    does not bound it either.
+    """
     pages: float = 0.0
-    """Storing :attr:`TreeSize.read_in_pause_bytes`."""
+    """Storing the pages that are read before the job resumes (:attr:`TreeSize.read_in_pause_bytes`)."""
 
     @property
     def total(self) -> float:
@@ -180,15 +186,15 @@ class MeasuredRates:
     """Rates measured in earlier takes, or defaults if there were none."""
 
     bytes_per_second: float
-    """Bytes seen per second, from the end of the pause to the commit."""
+    """Bytes read and stored per second, from the end of the pause to the commit."""
     source: str
     """Where that rate comes from, worded for the user."""
     stored_share: float | None = None
-    """Ratio of stored to seen bytes; None if no earlier take measured it."""
+    """The ratio of stored to read bytes; None if no earlier take measured it."""
     pause_factor: float = 1.0
     """Ratio of this job's actual to modelled pauses."""
     gpu_seconds_per_byte: float = _GPU_SECONDS_PER_BYTE
-    """To the host and back."""
+    """The time to copy a byte of GPU memory to the host and back."""
     nccl_seconds: float = 0.0
     """What NCCL added to this job's pauses; unknown before its first."""
 
@@ -202,7 +208,7 @@ class Prediction:
     rates: MeasuredRates
     parts: PauseParts
     durable_seconds: float
-    """From the command's start to the commit."""
+    """The time from the command's start to the commit."""
 
     @property
     def pause_seconds(self) -> float:
@@ -210,17 +216,17 @@ class Prediction:
 
     @property
     def read_bytes(self) -> int:
-        """What is read and hashed."""
+        """The bytes that the take reads and hashes."""
         return self.extra_memory_bytes + self.copied_bytes + self.facts.library_bytes
 
     @property
     def copied_bytes(self) -> int:
-        """What is copied during the pause and held in memory until it is stored."""
+        """The bytes that are copied during the pause and held in memory until they are stored."""
         return self.facts.shared_bytes + self.facts.carried_bytes
 
     @property
     def stored_most_bytes(self) -> int:
-        """The worst case: no deduplication and no compression."""
+        """The bytes stored in the worst case, without deduplication or compression."""
         return self.read_bytes
 
     @property
@@ -262,8 +268,9 @@ _BEFORE_AND_AFTER_OF_PROCESS = 0.015
 
 
 def parallel(costs: Sequence[float], cores: int) -> float:
-    """Seconds to run tasks of these lengths on the given cores, one core per task. That is at least the
-    longest task, and at least the sum divided evenly."""
+    """Return the seconds that tasks of these lengths take on `cores`: the longest task or the sum divided
+    evenly, whichever is more.
+    """
     return max([sum(costs) / max(1, cores), *costs], default=0.0)
 
 

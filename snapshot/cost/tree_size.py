@@ -1,4 +1,4 @@
-"""Reading what the cost of a take depends on, while the job runs.
+"""Measuring the sizes of a running tree that determine the cost of a take.
 
 Cheap: 1 ms per GiB of memory and 3 ms for each process. Nothing here walks page tables for the
 kernel's statistics, as smaps does (15-25 ms per GiB of small pages).
@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.libraries.take import predicted_copies
 from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
-"""A huge page replaces one page table: 2 MiB with pages of 4 KiB."""
+"""The size of a huge page, which replaces one page table: 2 MiB with pages of 4 KiB."""
 _SAMPLES = 4096
 """Pages sampled to estimate how much a tree's processes share. Each costs 2 µs. A share of one half is
 estimated within 2 % (the standard error of 4096 draws is 0.8 %)."""
@@ -97,7 +97,7 @@ def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
 
 
 def count_sockets(root: int) -> int:
-    """How many sockets the processes of a tree hold."""
+    """Return how many sockets the processes of a tree hold."""
     held: set[str] = set()
     with suppress(TreeGoneError):
         for member in find(root).living:
@@ -152,7 +152,7 @@ def _add(sums: _TreeTotals, pid: int) -> None:
 
 
 def is_anonymous(mapping: Mapping) -> bool:
-    """Private memory without a file, which can be on huge pages."""
+    """Return whether a mapping is private memory without a file, which can be on huge pages."""
     return mapping.private and not mapping.inode and not mapping.name.startswith(_KERNELS)
 
 
@@ -175,8 +175,9 @@ def _huge_bytes(pid: int, anonymous: Sequence[Mapping]) -> int:
 def _copied_by_criu(
     pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> Iterator[tuple[Identity, int]]:
-    """Memory that has no name in a file system, mapped or only held open: shared anonymous memory, memfds,
-    deleted files. Sizes exclude holes."""
+    """Yield the identity and size of what criu copies in the pause: shared anonymous memory, memfds and
+    deleted files. Sizes exclude holes.
+    """
     base = procfs.PROC / str(pid)
     paths = [base / "map_files" / f"{m.start:x}-{m.end:x}" for m in mappings if not m.private and m.inode] + [
         base / "fd" / str(d.fd) for d in descriptors if d.target.endswith(" (deleted)")
@@ -197,8 +198,9 @@ def _unlinked_file(path: Path) -> tuple[Identity, int] | None:
 
 
 def _unique_share(sums: _TreeTotals) -> float:
-    """The fraction of the processes' private memory that is unique. Forked processes share pages at the same
-    addresses, so we sample every n-th page of the address space in all of them."""
+    """Return the fraction of the processes' private memory that is unique. Forked processes share pages at
+    the same addresses, so we sample every n-th page of the address space in all of them.
+    """
     if sums.processes < 2 or not sums.private_bytes:
         return 1.0
     step = max(1, sums.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd, to avoid aliasing

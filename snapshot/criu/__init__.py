@@ -1,4 +1,4 @@
-"""Finding criu, talking to it, and reading its images.
+"""Finding criu (binary.py), driving it over RPC (session.py), and reading its image files (images.py).
 
-Knows nothing of the phases of a take or restore.
+Nothing here knows the phases of a take or restore.
 """

@@ -14,7 +14,7 @@ import importlib
 import os
 import re
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import islice
@@ -43,7 +43,8 @@ MAP_PRIVATE = 0x02
 MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
-_MADV_DONTFORK = 10
+FD_REG, FD_MEMFD = 1, 18
+"""Types of descriptors (criu/images/fdinfo.proto, fd_types)."""
 _OPEN_FOR_WRITING = bytes([10 << 3, os.O_RDWR])
 """`fdflags` of such a mapping as protobuf encodes it. mmap needs a file that is open for reading, too."""
 
@@ -54,7 +55,7 @@ O_APPEND = 0o2000
 class ImageDamagedError(CwError):
     """CRIU image {path} cannot be read: {why}.
 
-    Fix: the snapshot was made by another criu, or is damaged; `cw-snapshot verify` shows which.
+    Fix: the snapshot was made by an incompatible criu, or is damaged; `cw-snapshot verify` shows which.
     """
 
     code = "image-damaged"
@@ -63,7 +64,7 @@ class ImageDamagedError(CwError):
 
 @cache
 def message(module: str, name: str) -> Any:
-    """A protobuf class of CRIU's images, for example `message("mm", "mm_entry")`."""
+    """Return a protobuf class of criu's images, for example `message("mm", "mm_entry")`."""
     load_pycriu()
     return getattr(importlib.import_module(f"pycriu.images.{module}_pb2"), name)
 
@@ -79,7 +80,7 @@ def load_messages() -> None:
 
 
 def load_restore_messages() -> None:
-    """Like :func:`load_messages`, for the destination of a move."""
+    """Import the message types that a migration's target reads in the pause."""
     load_messages()
     for module in ("core", "file_lock", "fs", "ghost_file", "inventory"):
         message(module, f"{module}_entry")
@@ -113,7 +114,7 @@ def _payloads(data: bytes, path: Path) -> Iterator[bytes]:
 
 
 def load(path: Path, module: str, name: str, *, head: str | None = None) -> list[Any]:
-    """The entries of an image as messages `name` of `module`.
+    """Return the entries of an image as messages `name` of `module`.
 
     `head` names the message type of the first entry where that differs (pagemap images).
     """
@@ -130,7 +131,7 @@ def _parse(data: bytes, path: Path, module: str, name: str, head: str | None = N
 
 
 def head(path: Path, module: str, name: str) -> Any:
-    """The first entry of an image in which a blob follows."""
+    """Return the first entry of an image in which raw bytes follow that entry."""
     with path.open("rb") as image:
         payload = next(_payloads(image.read(_HEAD_BYTES), path), b"")
     try:
@@ -140,7 +141,7 @@ def head(path: Path, module: str, name: str) -> Any:
 
 
 def is_only_head(path: Path) -> bool:
-    """Whether an image has no entry but the first."""
+    """Return whether an image has no entry but the first."""
     return len(list(islice(_payloads(_read(path), path), 2))) < 2
 
 
@@ -155,7 +156,7 @@ def store(path: Path, entries: Sequence[Any]) -> None:
 
 
 def create(path: Path, magic: int, entries: Sequence[Any]) -> None:
-    """Write an image that criu leaves out when it has no entries."""
+    """Write a new image, for the kinds that criu leaves out when they have no entries."""
     path.write_bytes(_U32.pack(_COMMON_MAGIC) + _U32.pack(magic))
     store(path, entries)
 
@@ -181,7 +182,7 @@ class Vma:
 
     @property
     def is_stored(self) -> bool:
-        """Whether its pages are ours: private, and not one of the kernel's own mappings."""
+        """Whether we store the mapping's pages: it is private, and not one of the kernel's own."""
         return bool(self.flags & MAP_PRIVATE) and not self.status & (VMA_VDSO | VMA_VVAR | VMA_VSYSCALL)
 
     @property
@@ -193,26 +194,26 @@ class Vma:
     def hugetlb(self) -> bool:
         return bool(self.flags & MAP_HUGETLB)
 
-    @property
-    def dontfork(self) -> bool:
-        return bool(self.madv & (1 << _MADV_DONTFORK))
-
 
 def vmas(folder: Path, ns_pid: int) -> list[Vma]:
-    """The mappings of a process, in address order."""
+    """Return the mappings of a process, in address order."""
     path = folder / f"mm-{ns_pid}.img"
     return list(_vmas(_read(path), path))
 
 
 @lru_cache(maxsize=64)
 def _vmas(data: bytes, path: Path) -> list[Vma]:
-    """Several steps of a pause ask for the same thousands of mappings."""
+    """Parse an mm image. It is cached, because several steps of a pause ask for the same thousands of
+    mappings.
+    """
     (mm,) = _parse(data, path, "mm", "mm_entry")
     return [Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid) for v in mappings_of(mm)]
 
 
 def files_mapped_for_writing(folder: Path) -> set[int]:
-    """Ids of the files that stores through a shared mapping can change. Fast enough for the pause."""
+    """Return the ids of the files that the job can change through a shared mapping. It is fast enough for the
+    pause.
+    """
     found: set[int] = set()
     for path in folder.glob("mm-*.img"):
         if _OPEN_FOR_WRITING in (data := _read(path)):
@@ -223,8 +224,9 @@ def files_mapped_for_writing(folder: Path) -> set[int]:
 
 
 def mappings_of(mm: Any) -> list[Any]:
-    """The entries of an mm image that are mappings. criu 4.2 appends the guard regions, as if they were
-    mappings too (criu/include/image.h)."""
+    """Return the entries of an mm image that are mappings. criu 4.2 appends the guard regions, as if they
+    were mappings too (criu/include/image.h).
+    """
     return [entry for entry in mm.vmas if not entry.status & VMA_GUARD]
 
 
@@ -240,41 +242,53 @@ class DumpedTask:
 
 
 def tasks(folder: Path) -> list[DumpedTask]:
-    """The dumped tree, parents before children."""
+    """Return the dumped tree, parents before children."""
     entries = load(folder / "pstree.img", "pstree", "pstree_entry")
     return [DumpedTask(e.pid, e.ppid, e.pgid, e.sid, tuple(e.threads)) for e in entries]
 
 
 def has_memory(folder: Path, ns_pid: int) -> bool:
-    """Whether a dumped process has memory at all: zombies have none."""
+    """Return whether a dumped process has memory at all: zombies have none."""
     return (folder / f"mm-{ns_pid}.img").exists()
 
 
 def memory_maps(folder: Path) -> dict[int, Any]:
-    """The mm image of each process that has memory, by pid."""
+    """Return the mm image of each process that has memory, by pid."""
     pids = [task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)]
     return {pid: load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in pids}
 
 
 def ids(folder: Path, ns_pid: int) -> Any:
-    """The ids of a living process's descriptor table and namespaces."""
+    """Return the ids of a living process's descriptor table and namespaces."""
     return load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")[0]
 
 
 def descriptors(folder: Path, ns_pid: int) -> list[Any]:
-    """The descriptors of a living process: `fd`, and its file's `id`."""
+    """Return the descriptors of a living process: `fd`, and its file's `id`."""
     table = folder / f"fdinfo-{ids(folder, ns_pid).files_id}.img"
     return load(table, "fdinfo", "fdinfo_entry") if table.exists() else []
 
 
+def set_descriptor_type(folder: Path, files: Container[int], kind: int) -> None:
+    """Change the type of every descriptor of these files, after their entries in files.img were replaced."""
+    for table in folder.glob("fdinfo-*.img"):
+        entries = load(table, "fdinfo", "fdinfo_entry")
+        for entry in entries:
+            if entry.id in files:
+                entry.type = kind
+        store(table, entries)
+
+
 def locks(folder: Path) -> list[Any]:
-    """The file locks and leases of all processes."""
+    """Return the file locks and leases of all processes."""
     path = folder / "filelocks.img"
     return load(path, "file_lock", "file_lock_entry") if path.exists() else []
 
 
 def holders(folder: Path) -> dict[int, str]:
-    """The first process and descriptor of each open file, by its id."""
+    """Return a description of the first process and descriptor that holds each open file, by the
+    file's id.
+    """
     found: dict[int, str] = {}
     for pid in (task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)):
         (core,) = load(folder / f"core-{pid}.img", "core", "core_entry")
@@ -284,7 +298,7 @@ def holders(folder: Path) -> dict[int, str]:
 
 
 def filled_pipes(path: Path) -> Iterator[int]:
-    """Ids of the pipes that have bytes in an image of pipe data. The bytes follow their entry."""
+    """Yield the ids of the pipes that have unread bytes in an image of pipe data."""
     data = path.read_bytes() if path.exists() else b""
     at = _header_size(data, path) if data else 0
     while at + _U32.size <= len(data):
@@ -299,12 +313,12 @@ def filled_pipes(path: Path) -> Iterator[int]:
 
 
 def pagemap(folder: Path, ns_pid: int) -> list[Any]:
-    """The head of a pagemap image, then its entries."""
+    """Return the head of a pagemap image, then its entries."""
     return load(folder / f"pagemap-{ns_pid}.img", "pagemap", "pagemap_entry", head="pagemap_head")
 
 
 def remapped(folder: Path) -> set[int]:
-    """Ids of deleted files, which criu finds under another name."""
+    """Return the ids of deleted files, which criu restores from a copy or link with another name."""
     path = folder / "remap-fpath.img"
     if not path.exists():
         return set()
@@ -312,8 +326,9 @@ def remapped(folder: Path) -> set[int]:
 
 
 def run_id(folder: Path) -> str:
-    """The id of the criu run that made the dump; part of the name of its nftables table (criu/netfilter.c,
-    nftables_get_table)."""
+    """Return the id of the criu run that made the dump; part of the name of its nftables table
+    (criu/netfilter.c, nftables_get_table).
+    """
     (inventory,) = load(folder / "inventory.img", "inventory", "inventory_entry")
     if not re.fullmatch(r"[\w-]*", str(inventory.dump_criu_run_id), re.ASCII):  # it goes into nft commands
         raise ImageDamagedError(path=folder / "inventory.img", why="its run id is not a UUID")

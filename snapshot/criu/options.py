@@ -1,4 +1,4 @@
-"""The options of criu's dump and restore requests, chosen once and explained."""
+"""The options and environment of criu's dump and restore requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_dir
 
 _GHOST_LIMIT = (1 << 32) - 1
-"""Size limit in bytes for a deleted file that criu carries; the field is 32 bits wide."""
+"""Size limit in bytes for a deleted file that criu copies into its images; the field is 32 bits wide."""
 
 _WARNINGS = 2
 """The log level at which criu says what it drops; snapshot/files/special/lost_state.py reads that."""
@@ -23,13 +23,13 @@ period of the kernel, 10-20 ms per process inside the pause."""
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
-    """The environment of a dumping criu, which configures our library (criu_cow_c/dump/plugin.c).
+    """Return the environment of a dumping criu, which configures our library (criu_cow_c/dump/plugin.c).
 
     :param journal, flags, hold, links, images: descriptors.
     """
     from cw_snapshot.snapshot.kernel.pagemap import scan_is_switched_off  # imports numpy, which `ps` must not
 
-    told = {
+    variables = {
         "CRIU_LIBS_DIR": str(plugin_dir()),
         "CW_COW_JOURNAL": str(journal),
         "CW_COW_VMFLAGS": str(flags),
@@ -38,8 +38,8 @@ def dump_environment(*, journal: int, flags: int, hold: int, links: int, images:
         "CW_IMAGES": str(images),
     }
     if scan_is_switched_off():
-        told["CW_COW_TEST_NO_PAGEMAP_SCAN"] = "1"
-    return NO_BREAKPOINTS | told
+        variables["CW_COW_TEST_NO_PAGEMAP_SCAN"] = "1"
+    return NO_BREAKPOINTS | variables
 
 
 def _common(images_fd: int, log: str, log_level: int) -> Any:
@@ -59,7 +59,7 @@ def _common(images_fd: int, log: str, log_level: int) -> Any:
 
 
 def dump_options(root: TreeProcess, images_fd: int, *, log_level: int) -> Any:
-    """Options to dump the tree of `root`; the tree stays alive afterwards."""
+    """Return the options that dump the tree of `root` and leave it alive."""
     options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid
     options.leave_running = True
@@ -72,7 +72,7 @@ def dump_options(root: TreeProcess, images_fd: int, *, log_level: int) -> Any:
 
 
 def restore_options(images_fd: int, *, shell_job: bool, log_level: int) -> Any:
-    """Options to restore a tree as the child of criu's parent (cw-init)."""
+    """Return the options that restore a tree as the child of criu's parent (cw-init)."""
     options = _common(images_fd, "restore.log", log_level)
     # A sibling of criu survives criu's exit even if it asked to die with its parent.
     options.rst_sibling = True

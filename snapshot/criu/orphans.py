@@ -1,7 +1,7 @@
-"""The image that names a job's orphans.
+"""The image file that lists a job's orphans: processes whose parent has exited.
 
-criu knows one root. So it is shown the orphans as children of the root, and its images say so, too.
-Our libraries in criu read this image (criu_cow_c/base/orphans.h).
+criu can dump only one root. So our library shows it the orphans as children of the root, and its images say
+so, too. Our libraries in criu read this image (criu_cow_c/base/orphans.h).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ _SUBREAPER = "subreaper"
 
 
 def write(folder: Path, tree: Tree) -> None:
-    """Before criu freezes the stopped tree. A tree without orphans gets no such image."""
+    """Write the image, if the tree has orphans. Call it before criu freezes the stopped tree."""
     if tree.orphans:
         (folder / _IMAGE).write_text(" ".join(str(m.ns_pid) for m in (tree.root, *tree.orphans)) + "\n")
 
 
 def read(folder: Path) -> set[int]:
-    """The orphans' pids."""
+    """Return the orphans' pids."""
     try:
         return {int(word) for word in (folder / _IMAGE).read_bytes().split()[1:]}
     except FileNotFoundError:
@@ -33,8 +33,9 @@ def read(folder: Path) -> set[int]:
 
 
 def adopted_by_root(folder: Path) -> list[int]:
-    """The root's real children that are in another process's session. A helper of criu's forks them and
-    exits, so the root gets them back only as init or as a subreaper (criu/pstree.c, prepare_pstree_ids)."""
+    """Return the root's real children that are in another process's session. A helper of criu's forks them
+    and exits, so the root gets them back only as init or as a subreaper (criu/pstree.c, prepare_pstree_ids).
+    """
     (root, *others), orphans = images.tasks(folder), read(folder)
     return [
         t.ns_pid
@@ -49,13 +50,15 @@ def root_is_subreaper(folder: Path) -> bool:
 
 
 def prepare_restore(folder: Path) -> None:
-    """Have the root become a subreaper before criu's helpers exit, if it needs that. criu does it later."""
+    """Tell our library to make the root a subreaper before criu's helpers exit, if it needs that. criu itself
+    does it too late.
+    """
     if adopted_by_root(folder) and root_is_subreaper(folder):
         (folder / _SUBREAPER).touch()
 
 
 def misparented_by_plain_criu(folder: Path) -> list[int]:
-    """The processes that criu alone would give another parent than they had."""
+    """Return the processes that criu without our library would restore under another parent than they had."""
     (root, *others), orphans = images.tasks(folder), read(folder)
     siblings = [t.ns_pid for t in others if t.ns_pid in orphans and t.sid in (root.sid, t.ns_pid)]
     return siblings + adopted_by_root(folder)

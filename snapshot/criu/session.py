@@ -1,4 +1,4 @@
-"""One conversation with `criu swrk`: one dump or restore, with its callbacks.
+"""Driving one dump or restore over criu's RPC interface (`criu swrk`), with its callbacks.
 
 The wire is SOCK_SEQPACKET with one protobuf message per datagram (criu/cr-service.c). criu calls back at
 every stage and waits for as long as we like: that is how a tree is held frozen, or held half restored, until
@@ -44,8 +44,8 @@ class CriuFailedError(CwError):
 class CriuDiedError(CwError):
     """criu ended unexpectedly while trying to {what}.
 
-    Fix: the job may be left with sockets in repair mode, on which it gets EPERM; restore it from
-    its last snapshot if it fails.
+    Fix: watch the job: its sockets may be left in TCP repair mode, where calls fail with EPERM. If it fails,
+    restore it from its last snapshot.
     """
 
     code = "criu-died"
@@ -74,7 +74,7 @@ class CriuTimeoutError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class CriuCallback:
-    """criu waits at a stage until it is answered."""
+    """A callback from criu, which waits at this stage until it is answered."""
 
     stage: str
     pid: int
@@ -91,7 +91,7 @@ class CriuResult:
 
 
 class CriuSession:
-    """A running `criu swrk`.
+    """The RPC connection to a running `criu swrk`.
 
     :param connection: our end of its socket.
     :param what: an action such as "dump the job", for messages.
@@ -126,11 +126,13 @@ class CriuSession:
         return self._process.pid
 
     def fileno(self) -> int:
-        """Readable when :meth:`next` would not wait."""
+        """Return a descriptor that is readable when :meth:`next` would not wait."""
         return self._connection.fileno()
 
     def request(self, kind: str, options: Any) -> None:
-        """Start the work. `kind` is `DUMP` or `RESTORE`, `options` a `criu_opts` message."""
+        """Ask criu for a dump or restore. `kind` is `DUMP` or `RESTORE`, and `options` a
+        `criu_opts` message.
+        """
         self._send(self._rpc.criu_req(type=self._rpc.criu_req_type.Value(kind), opts=options))
 
     def warm_up(self, limit: timedelta) -> None:
@@ -145,7 +147,10 @@ class CriuSession:
         self._asked = True
 
     def wait_warm(self, limit: timedelta) -> None:
-        """:raises CriuFailedError: criu can't work on this kernel."""
+        """Wait for criu's answer to :meth:`warm_up`, if one is due.
+
+        :raises CriuFailedError: criu can't work on this kernel.
+        """
         if self._asked:
             self.finish(limit)
             self._asked = self._ended = False
@@ -236,8 +241,9 @@ class CriuSession:
         return CriuFailedError(what=self._what, evidence=errors)
 
     def close(self) -> None:
-        """Hang up and reap. If criu is still working, it sees the connection close and aborts without harming
-        the job."""
+        """Close the connection and reap criu. If criu is still working, it then aborts without harming the
+        job.
+        """
         self._connection.close()
         if self._process is not None:
             try:
@@ -246,7 +252,9 @@ class CriuSession:
                 self.kill()
 
     def kill(self) -> None:
-        """SIGKILL. In mid-dump it leaves the job's sockets in repair mode: the last resort."""
+        """Kill criu as a last resort. In the middle of a dump, that leaves the job's sockets in
+        repair mode.
+        """
         if self._process is None:
             return
         self.died = True
@@ -293,7 +301,7 @@ _ERROR_LINES = 8
 
 
 def criu_errors(log: Path) -> list[str]:
-    """The lines of criu's log that say what went wrong, without those that never matter.
+    """Return the lines of criu's log that say what went wrong, without those that never matter.
 
     The first error over RPC is often one of those: criu complains about a missing CAP_SYS_RESOURCE before it
     does anything.

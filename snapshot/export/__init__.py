@@ -1,4 +1,4 @@
-"""Folders of images that plain criu restores.
+"""Exporting a snapshot as a folder that plain criu restores without cw-snapshot. Start at folder.py.
 
-Knows nothing of the store, and starts no process.
+Nothing here knows the repository or starts a process.
 """

@@ -1,4 +1,4 @@
-"""The lines of `restore.sh` that ask the kernel what the job's owner may open and create.
+"""The lines of `restore.sh` that check whether the job's owner may open and create the job's files.
 
 The script checks names before it starts criu; :mod:`..files.access.owner` has the rule and its exceptions.
 """
@@ -23,7 +23,7 @@ _PATHS_A_LINE = 256
 def lines(
     metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
 ) -> Iterator[str]:
-    """Calls of `may` and `may_make`; none for root's job."""
+    """Yield the script's calls of `may` and `may_make`; none if root owns the job."""
     if not owner:
         return
     # An older snapshot names no log; it is the root's output.

@@ -48,7 +48,7 @@ class NotExportableError(CwError):
 
 
 class CriuExport:
-    """The folder of one tree. Call the methods in the order they are defined.
+    """Writes the export folder of one tree. Call the methods in the order they are defined.
 
     :param folder: new, of mode 0700.
     :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
@@ -67,8 +67,8 @@ class CriuExport:
         self._files = [f for f in files if f.id not in {old.id for old in self._old}]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
-        """Sinks for criu's images and the files that are carried; `streams` gives the sizes of all that have
-        one. The caller closes them.
+        """Create the files for criu's images and for the job's files that the snapshot stores. `streams` has
+        their sizes. The caller closes the sinks.
 
         :raises NotExportableError: plain criu would restore a damaged job.
         """
@@ -95,7 +95,7 @@ class CriuExport:
         return {name: FileSink(path, streams[name]) for name, path in places.items()}
 
     def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
-        """A sink for the pages of a process. The caller closes it."""
+        """Return a sink for the pages of a process. The caller closes it."""
         return add_memory(self._folder, ns_pid, data, zeros)
 
     def finish(self, title: str, user: str | None) -> None:
@@ -151,7 +151,9 @@ class CriuExport:
         _write(folder / "restore.sh", script(tree), 0o700)
 
     def _point_at_old_libraries(self) -> None:
-        """The folder may be moved, but it is where criu works, which is pid 1 for the job."""
+        """Make the images name the exported library copies through /proc/1/cwd, so that the folder can be
+        moved. criu is the job's pid 1, and works in it.
+        """
         edits = {}
         for record in self._old:
             copy = f"{CARRIED}/{carried_name(record)}"

@@ -1,8 +1,8 @@
-"""CRIU's images with all memory in them, so that plain criu restores a tree without us.
+"""Writing a process's memory into criu's images, so that plain criu can restore it.
 
-A take leaves private pages out of criu's images, and a restore pours them itself. Here they are put
-where criu looks for them: `pages-ID.img` has the bytes of all pages that `pagemap-PID.img` lists as
-present, in the order of that list (criu/pagemap.c).
+A take leaves private pages out of criu's images, and our restore writes them itself. Here they are put where
+criu looks for them: `pages-ID.img` has the bytes of all pages that `pagemap-PID.img` lists as present, in the
+order of that list (criu/pagemap.c).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.memory.ranges import Ranges
 
 
 class PagesImage:
-    """The pages image of a process, which accepts pages in any order (a PageSink).
+    """A page sink that writes a process's pages image. It accepts pages in any order.
 
     :param runs: the pages that it accepts, ascending.
     :param offsets: where in the file each run begins.
@@ -44,7 +44,7 @@ class PagesImage:
         return self._offsets[run] + address - self._starts[run]
 
     def zero(self, start: int, nbytes: int) -> None:
-        """The file starts out zeroed. Zero pages that it does not need are not listed."""
+        """Do nothing: the file starts out zeroed, and zero pages that criu does not need are not listed."""
 
     def close(self) -> None:
         os.close(self._fd)
@@ -83,8 +83,9 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
 
 
 def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
-    """The zero pages that must be in the images: an absent page of a private file mapping shows the
-    file, one of anonymous memory is zero. Both are ascending."""
+    """Return the zero pages that must be in the images: those of private file mappings, where an absent page
+    would show the file. Both arguments are ascending.
+    """
     found = []
     at = 0
     for start, size in zeros:

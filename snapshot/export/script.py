@@ -1,5 +1,6 @@
-"""The files that let a user restore a tree with criu alone: a script for the extra steps of our restore, and
-a page that lists the requirements."""
+"""Generating an export's `restore.sh`, which does the extra steps of our restore, and `RESTORE.md`, which
+lists the requirements.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +22,10 @@ from cw_snapshot.snapshot.metadata import privileges
 
 _PERMISSIONS = 0o7777
 _PATHS_A_LINE = 256
-"""So many of the longest fit into the arguments of a program."""
+"""How many paths one command gets. That many of the longest fit into a program's arguments."""
 
 CARRIED = "carried"
-"""The folder, next to the images, that holds the carried files."""
+"""The folder, next to the images, that holds the job's files that were stored in the snapshot."""
 LOCK = "lock.nft"
 
 _SCRIPT = """\
@@ -91,7 +92,7 @@ may_make() {{
     [ "$above" = "$2" ] || {{ may "$1" -w "$above/" && may "$1" -x "$above/"; }}
 }}
 
-# unchanged COPY FILE: what the snapshot carries must be as it was, or gone.
+# unchanged COPY FILE: a file that is stored in the snapshot must be as it was, or gone.
 unchanged() {{
     [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, and it will be recreated"
 }}
@@ -129,7 +130,7 @@ folder() {{
     [ -e "$3" ] || {{ mkdir -p -m "$1" -- "$3" && chown -h -- "$2" "$3"; }}
 }}
 
-# there COPY MODE OWNER FILE: so is a file that the snapshot carries or the job appends to.
+# there COPY MODE OWNER FILE: so is a file that is stored in the snapshot or that the job appends to.
 there() {{
     [ ! -e "$4" ] || return 0
     mkdir -p -- "${{4%/*}}/"
@@ -196,7 +197,7 @@ You also need:
 
 @dataclass(frozen=True, slots=True)
 class ExportedTree:
-    """The inputs for the script and the page."""
+    """The inputs for `restore.sh` and `RESTORE.md`."""
 
     title: str
     """Which job, snapshot and node it is."""
@@ -207,7 +208,7 @@ class ExportedTree:
     """Pipes to the outside, and the descriptor that each was."""
     pid_floor: int
     table: str
-    """The nft table that keeps its connections silent until all exist; empty if it has none."""
+    """The nftables table that locks the job's connections until all of them exist; empty if it has none."""
     owner: int
     """Uid of the job's recorded owner."""
     privileges: Sequence[str]
@@ -215,11 +216,11 @@ class ExportedTree:
     collectors: Sequence[str] = ()
     """Paths of the datagram sockets outside the job that it is connected to."""
     remade: Sequence[str] = ()
-    """The folders of the sockets and deleted files of an owner other than root."""
+    """The folders in which criu recreates sockets and deleted files, if the owner is not root."""
 
 
 def script(tree: ExportedTree) -> bytes:
-    """The text of `restore.sh`."""
+    """Return the text of `restore.sh`."""
     options = list(_OPTIONS)
     options += [f"--inherit-fd {shlex.quote(f'fd[{fd}]:{pipe}')}" for pipe, fd in tree.pipes.items()]
     if tree.metadata["shell_job"]:
@@ -238,7 +239,9 @@ def script(tree: ExportedTree) -> bytes:
 
 
 def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.RequiredPath]) -> list[str]:
-    """Many paths a line: a process for each would take a second for a training's libraries."""
+    """Return the script's checks of the paths' owners. Each line has many paths: a process for each would
+    take a second for a training job's libraries.
+    """
     paths: dict[str, list[str]] = {}
     for place in places:
         paths.setdefault(f"{place.uid}|0" if place.mode else ".*", []).append(place.path)
@@ -261,7 +264,7 @@ def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _file_lines(tree: ExportedTree) -> list[str]:
-    """All checks, then all changes. Every word is quoted."""
+    """Return the script's lines about files: all checks, then all changes. Every word is quoted."""
     files, places = primary_records(tree.files), required_paths.from_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
@@ -297,12 +300,12 @@ def _file_lines(tree: ExportedTree) -> list[str]:
 
 
 def carried_name(record: FileRecord) -> str:
-    """The name of a carried file's copy next to the images."""
+    """Return the name that a file stored in the snapshot has in the export."""
     return record.carried.replace("/", "-")
 
 
 def instructions(tree: ExportedTree) -> bytes:
-    """The text of `RESTORE.md`."""
+    """Return the text of `RESTORE.md`."""
     files = primary_records(tree.files)
     written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
     places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]

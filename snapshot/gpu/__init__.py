@@ -1,4 +1,4 @@
-"""GPU drivers behind one interface, and this machine's GPUs.
+"""GPU drivers behind one interface (start at backend.py), and the inventory of this machine's GPUs.
 
-Knows nothing of criu or of phases.
+Nothing here knows criu or the phases of a take.
 """

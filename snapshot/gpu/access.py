@@ -1,7 +1,8 @@
-"""Which of this machine's GPUs a process may open. These are a job's GPUs; the others are its neighbours'.
+"""Finding which of this machine's GPUs a process may open. Those are the job's GPUs; the others belong to
+other jobs.
 
 A container has the device files of its own GPUs only, and Slurm leaves all files in place but forbids the
-others in a cgroup. The kernel judges both for us, since the rules of cgroup version 2 are a BPF program.
+others in a cgroup. We let the kernel check both, since the rules of cgroup version 2 are a BPF program.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
-"""A folder for each GPU, named by its PCI address."""
+"""The driver's folder, which has a sub-folder for each GPU, named by its PCI address."""
 DEVICES = "/dev"
 _MAJOR = 195
 """Documentation/admin-guide/devices.txt."""
@@ -33,26 +34,28 @@ print(flush=True)
 os.read(0, 1)
 print(*(fd for fd in sys.argv[1:] if os.access(f"/proc/self/fd/{fd}", os.R_OK | os.W_OK)))
 """
-"""Waits until it has been moved. access(2) applies a cgroup's device rules (fs/namei.c, inode_permission),
-and does not call the driver, which may hang."""
+"""A helper that waits until it is moved into the job's cgroups, then prints the device files that it may use.
+access(2) applies a cgroup's device rules (fs/namei.c, inode_permission), and does not call the driver, which
+may hang.
+"""
 
 
 def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, int]:
-    """The N of each GPU's /dev/nvidiaN, by UUID; empty unless all are known. It often differs from
+    """Return the N of each GPU's /dev/nvidiaN, by UUID; empty unless all are known. It often differs from
     nvidia-smi's index.
 
     :param descriptions: the driver's `information` files, in the order of their PCI addresses.
     """
-    told = [
+    listed = [
         (uuid[1] if (uuid := re.search(r"^GPU UUID:\s*(\S+)", text, re.MULTILINE)) else "", int(minor[1]))
         for text in descriptions
         if (minor := re.search(r"^Device Minor:\s*([0-9]{1,3})\b", text, re.MULTILINE))
     ]
-    named = dict(told)
+    named = dict(listed)
     if all(gpu.uuid in named for gpu in gpus):
         return {gpu.uuid: named[gpu.uuid] for gpu in gpus}
-    if len(told) == len(gpus):  # an idle GPU's UUID may be question marks; nvidia-smi has the same order
-        return {gpu.uuid: minor for gpu, (_, minor) in zip(gpus, told, strict=True)}
+    if len(listed) == len(gpus):  # an idle GPU's UUID may be question marks; nvidia-smi has the same order
+        return {gpu.uuid: minor for gpu, (_, minor) in zip(gpus, listed, strict=True)}
     return {}
 
 
@@ -65,10 +68,11 @@ def _descriptions() -> list[str]:
 
 
 def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
-    """Those of `gpus` that any of these processes may open, in the same order. One that has exited has none.
+    """Return those of `gpus` that any of these processes may open, in the same order. A process that has
+    exited has none.
 
     :param gpus: all that the driver shows to us.
-    :raises NoInventoryError: their cgroup does not let our question run.
+    :raises NoInventoryError: our helper can't run in their cgroup.
     """
     places = {}
     for pid in pids:
@@ -84,13 +88,15 @@ def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
 
 
 def _access_key(pid: int) -> tuple[bytes, object]:
-    """Equal for processes with the same cgroups and mounts."""
+    """Return a key that is equal for processes with the same cgroups and mounts."""
     folder = procfs.PROC / str(pid)
     return (folder / "cgroup").read_bytes(), (folder / "ns/mnt").readlink()
 
 
 def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -> set[str]:
-    """Without the driver's numbers, the files' names are taken for nvidia-smi's indices."""
+    """Return the UUIDs of the GPUs that one process may open. If `known` lacks the minor numbers,
+    nvidia-smi's indices are used.
+    """
     root, files = roots.of_process(pid), {}
     with ExitStack() as held:
         for index, gpu in enumerate(gpus):
@@ -110,7 +116,7 @@ def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -
 
 
 def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
-    """The device files that the cgroups of a process allow."""
+    """Return the device files that the cgroups of a process allow."""
     words = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
     helper = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
     assert helper.stdout is not None

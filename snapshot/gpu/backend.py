@@ -1,6 +1,6 @@
 """The interface to a vendor's GPUs and driver, and the backends that can't checkpoint.
 
-The one that can is in cuda.py.
+NVIDIA's backend, which can, is in cuda.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
 
 
 class GpuStepFailedError(CwError):
-    """The GPU state of the job could not be taken, and the job keeps running: the step "{step}" failed.
+    """The GPU state of the job could not be saved, and the job keeps running: the step "{step}" failed.
 
     Fix: see the driver's answers; docs/guides/gpu.md says what it can't do.
     """
@@ -31,7 +31,7 @@ class GpuStepFailedError(CwError):
 
 
 class GpuLostError(CwError):
-    """The GPU state of the job could not be brought back; its processes will crash or hang.
+    """The GPU state of the job could not be restored after the pause; its processes will crash or hang.
 
     Fix: kill the job and restore it from its last snapshot.
     """
@@ -41,7 +41,7 @@ class GpuLostError(CwError):
 
 
 class GpuProcessStoppedError(CwError):
-    """Somebody has stopped processes of the job; their GPU memory comes back when they go on.
+    """Somebody has stopped processes of the job; their GPU memory is restored once they continue.
 
     Fix: `kill -CONT` them.
     """
@@ -51,7 +51,7 @@ class GpuProcessStoppedError(CwError):
 
 
 class DriverFeature(Enum):
-    """What we need a driver to support."""
+    """A feature that we need of a GPU driver. The values complete an error message."""
 
     CHECKPOINTS = "its GPUs"
     """Processes can be taken and resume on the same GPUs."""
@@ -76,7 +76,7 @@ class GpuBackend(ABC):
     """
 
     devices: ClassVar[tuple[str, ...]]
-    """Path prefixes of its device files."""
+    """The path prefixes of the driver's device files."""
 
     def __init__(self, pids: Sequence[int | str], log: Path) -> None:
         self.pids = pids
@@ -84,18 +84,20 @@ class GpuBackend(ABC):
 
     @classmethod
     def find(cls, facts: Sequence[ProcessInfo]) -> list[int]:
-        """Pids of the processes that have a GPU open."""
+        """Return the pids of the processes that have a GPU open."""
         return [one.member.pid for one in facts if any(path.startswith(cls.devices) for path in one.files)]
 
     @classmethod
     @abstractmethod
     def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
-        """What this machine's driver lacks, and the fix; empty strings if it lacks nothing."""
+        """Return why this machine's driver lacks a feature, and the fix; two empty strings if it has the
+        feature.
+        """
 
     @classmethod
     @abstractmethod
     def inventory(cls) -> list[GpuDevice]:
-        """The GPUs of this machine and their memory.
+        """Return the GPUs of this machine and their memory.
 
         :raises NoInventoryError: the GPUs can't be queried.
         """
@@ -116,11 +118,13 @@ class GpuBackend(ABC):
         self._step("checkpoint", limit)
 
     def open(self, limit: timedelta) -> None:
-        """After the SIGSTOP: release the threads into that stop."""
+        """After the SIGSTOP, release the held threads, so that they stop like any others."""
         self._step("open", limit)
 
     def close(self, limit: timedelta) -> None:
-        """Instead of the SIGCONT: hold the threads and let the driver work again."""
+        """End the SIGSTOP in place of a plain SIGCONT: the job's threads stay held, and only the driver's
+        thread runs.
+        """
         self._step("close", limit)
 
     def restore(self, limit: timedelta) -> None:
@@ -133,37 +137,42 @@ class GpuBackend(ABC):
 
         :param limit: excludes time during which somebody else has stopped a process, but such a stop is
             reported.
-        :raises GpuWaitsError: one has been stopped for that long. See :meth:`leave`.
+        :raises GpuProcessStoppedError: one has been stopped for that long. See :meth:`leave`.
         :raises GpuLostError: one could not be restored. It stays held until :meth:`end`.
         """
 
     @abstractmethod
     def state(self) -> Mapping[int, str]:
-        """The state of each process after the last step."""
+        """Return the state of each process after the last step."""
 
     @abstractmethod
     def restore_info(self) -> list[dict[str, int]]:
-        """Each living process's `pid` and driver `thread`, as the process itself sees them."""
+        """Return each living process's `pid` and driver `thread`, as the process itself sees them."""
 
     @abstractmethod
     def set_guard(self, pid: int) -> None:
-        """Call before the SIGSTOP. If we die, that guard leaves these processes stopped, and they are
-        restored after it exits."""
+        """Record the guard's pid before the SIGSTOP. If we die, the guard leaves these processes stopped, and
+        their GPU state is restored after it exits.
+        """
 
     @abstractmethod
     def leave(self) -> None:
-        """Leave the processes to be restored without us when they resume."""
+        """Detach without waiting. The processes' GPU state is restored without us when they resume."""
 
     @abstractmethod
     def end(self, *, done: bool = True) -> None:
         """Release the processes.
 
-        :param done: nothing is left to restore. Otherwise they are restored first, or killed if half made.
+        :param done: nothing is left to restore. Otherwise they are restored first, or killed if their restore
+            is incomplete.
         """
 
     @abstractmethod
     def _step(self, name: str, limit: timedelta) -> None:
-        """Do one step. :raises GpuStepFailedError:"""
+        """Move all processes through one step.
+
+        :raises GpuStepFailedError: the step failed.
+        """
 
 
 class NoGpu(GpuBackend):

@@ -1,7 +1,7 @@
-"""NVIDIA GPUs, driven through cw-gpu (docs/internals/gpu.md). It isolates driver calls, which may hang or
-crash, and it outlives us.
+"""The backend for NVIDIA GPUs, which drives the helper program cw-gpu (docs/internals/gpu.md).
 
-If we die, it restores the processes by itself.
+cw-gpu isolates driver calls, which may hang or crash. If we die, it restores the processes' GPU state by
+itself.
 """
 
 from __future__ import annotations
@@ -40,17 +40,19 @@ def describe(process: Mapping[str, Any]) -> str:
     if process["outcome"] == "done":
         stopped = ", stopped by a signal" if process["stopped"] else ""
         return f"pid {process['pid']}: {process['state']}{stopped}"
-    told = {
+    reason = {
         "refused": process["name"],
         "late": "did not return in time",
         "crashed": f"crashed (signal {process['result']})",
     }[process["outcome"]]
     needs = f"; driver {process['needs_driver']} or newer can" if "needs_driver" in process else ""
-    return f"pid {process['pid']}: {process['call']} {told}{needs}; it is {process['state']}"
+    return f"pid {process['pid']}: {process['call']} {reason}{needs}; it is {process['state']}"
 
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
-    """The processes that the driver reports as not using CUDA. The driver may take seconds to start."""
+    """Return the processes that the driver reports as not using CUDA. The driver may take seconds
+    to start.
+    """
     limit = round(_QUERY_LIMIT.total_seconds() * 1000)
     done = subprocess.run(
         [program("cw-gpu"), "thread", "--limit", str(limit), *map(str, pids)],
@@ -62,7 +64,7 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
 
 
 class CudaBackend(GpuBackend):
-    """A session with cw-gpu.
+    """Controls the GPU state of CUDA processes through one running cw-gpu.
 
     :param replaced: for restores only: which GPU replaces which, by UUID. If we die or don't finish, the
         processes are then killed instead of resumed.
@@ -77,11 +79,11 @@ class CudaBackend(GpuBackend):
         self.seconds: dict[str, float] = {}
         """Time per kind of driver call, for the slowest process, summed over all steps."""
         self._processes: list[dict[str, Any]] = []
-        self._will: list[str] = []
+        self._crash_instructions: list[str] = []
         """What cw-gpu needs to know if we die."""
         self._half_made = replaced is not None
         if replaced is not None:
-            self._will = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
+            self._crash_instructions = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
         self._only_looked = False
         self._gone: list[dict[str, Any]] = []
         """Processes that exited while being restored."""
@@ -106,10 +108,10 @@ class CudaBackend(GpuBackend):
             return "the driver does not report its version", fix
         if version >= since:
             return "", ""
-        told = (
+        reason = (
             f"its CUDA version is {version // 1000}.{version % 1000 // 10}" if version else "no libcuda.so.1"
         )
-        return told, fix
+        return reason, fix
 
     @classmethod
     def inventory(cls) -> list[GpuDevice]:
@@ -123,7 +125,7 @@ class CudaBackend(GpuBackend):
             start_new_session=True,
         )
         self._read_answer()
-        for line in self._will:
+        for line in self._crash_instructions:
             self._send(line)
 
     def _read_answer(self) -> dict[str, Any]:
@@ -141,7 +143,7 @@ class CudaBackend(GpuBackend):
             self._process.stdin.flush()
 
     def _try_step(self, name: str, limit: timedelta) -> list[str]:
-        """Do a step. Returns the evidence when it failed, else nothing."""
+        """Run one step. Return the evidence if it failed, else an empty list."""
         self._only_looked = name == "prepare" or (self._only_looked and name in _RESUME_STEPS)
         answer = self._request(name, limit)
         if answer["why"] == _DIED and name in _RESUME_STEPS:
@@ -193,8 +195,8 @@ class CudaBackend(GpuBackend):
         ]
 
     def set_guard(self, pid: int) -> None:
-        self._will.append(f"guard {pid}")
-        self._send(self._will[-1])
+        self._crash_instructions.append(f"guard {pid}")
+        self._send(self._crash_instructions[-1])
 
     def leave(self) -> None:
         self._send("guard 0")

@@ -33,14 +33,16 @@ NEEDED = {
 }
 
 WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
-"""Asks a node for :func:`with_libraries`: only the node knows their paths. Older agents ignore it."""
+"""The variable that asks a node to apply :func:`with_libraries`, since only the node knows their paths. Older
+agents ignore it.
+"""
 
 _AFTER_A_RESTORE = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
-"""Without these values new communicators fail or wait forever."""
+"""The settings without which communicators that are created after a restore fail or wait forever."""
 
 
 def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
-    """What to add to a tree's environment; variables that are already set are kept.
+    """Return the variables to add to a tree's environment. Those that are already set are kept.
 
     NCCL recognizes ranks on the same host by a hash that it keeps across a restore. On new nodes, ranks on
     different hosts could seem to share one, and their data would be wrong (NVIDIA/nccl#2348). So each tree
@@ -51,7 +53,7 @@ def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[s
 
 
 def why_no_preload() -> str:
-    """Why this node can't preload libcwnccl.so, with the fix. Empty if it can."""
+    """Return why this node can't preload libcwnccl.so, with the fix. Empty if it can."""
     library = native.nccl_library()
     if not library.is_file():
         return f"{library} is missing; reinstall cw-snapshot"
@@ -61,7 +63,7 @@ def why_no_preload() -> str:
 
 
 def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, str]:
-    """A GPU job's environment with this node's NCCL libraries.
+    """Return a GPU job's environment with this node's NCCL libraries.
 
     :param folder: where the job sees copies of them, in a container.
     :raises NativePartsMissingError: the C parts are not installed.
@@ -83,7 +85,7 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
 
 
 def settings_that_break_restore(environment: Mapping[str, str]) -> list[str]:
-    """The settings that would break communicators created after a restore."""
+    """Return the settings that would break communicators created after a restore."""
     wrong = [
         f"{name} is {environment.get(name) or 'unset'}"
         for name in _AFTER_A_RESTORE

@@ -1,7 +1,7 @@
-"""Children that are forked after CUDA has started, such as a data loader's workers.
+"""Handling children that are forked after CUDA has started, such as a data loader's workers.
 
-libcwnccl.so makes them give up what they inherit of the GPU (nccl_ckpt_c/forks.cc). A take waits for those
-that are just doing so, and says why any other has not.
+libcwnccl.so makes them release the GPU files and mappings that they inherit (nccl_ckpt_c/forks.cc). A take
+waits for those that are just doing so, and says why any other has not.
 """
 
 from __future__ import annotations
@@ -17,17 +17,20 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 
 KEEP_GPU_VARIABLE = "CWSNAP_FORK_KEEPS_GPU"
-"""The job's setting with which children keep all that they inherit."""
+"""The job's environment variable that makes forked children keep what they inherit of the GPU."""
 
 _RELEASED_PATHS = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.")
 _RELEASE_LIMIT = timedelta(seconds=5)
-"""A child needs milliseconds, and some tenths of a second if the driver's memory is not cached."""
+"""How long a new child may take to release the GPU. It needs milliseconds, or tenths of a second if the
+driver's memory is not cached.
+"""
 _POLL = timedelta(milliseconds=10)
 _FORKSERVER_ADVICE = "`multiprocessing_context='forkserver'` for data loaders"
 
 
 def wait_for_forked_children(tree: trees.Tree) -> list[ProcessInfo]:
-    """The facts of the tree's processes as they are now, once none is amid giving up what it has inherited.
+    """Wait until no newly forked child is still releasing the GPU, and return the information on all
+    processes of the tree.
 
     Data loaders fork new workers in each epoch, so a take may meet one at any step.
     """
@@ -69,7 +72,7 @@ def _keeps_gpu(one: ProcessInfo) -> bool:
 
 
 def fix_for(child: ProcessInfo) -> str:
-    """What to do about a child of a CUDA process that has a GPU's device files open."""
+    """Return the advice for a child of a CUDA process that has a GPU's device files open."""
     if not _has_library(child):
         return (
             "start the job with `run --gpu`, `resume-or-run --gpu` or `cw-standby --gpu`, whose library "

@@ -30,7 +30,9 @@ for number in range(nvmlDeviceGetCount()):
     sizes = [size >> 20 for size in (memory.total, memory.used, memory.free)]
     print(nvmlDeviceGetUUID(gpu), nvmlDeviceGetName(gpu), *sizes, "Enabled" if mig else "", sep=", ")
 """
-"""Prints what nvidia-smi would. Containers may have the driver's library without that program."""
+"""A script that prints what nvidia-smi would. Containers may have the driver's library without that
+program.
+"""
 _NVML_PROCESSES = """
 from pynvml import *
 nvmlInit()
@@ -41,10 +43,11 @@ for gpu in map(nvmlDeviceGetHandleByIndex, range(nvmlDeviceGetCount())):
 """
 _POLL_SECONDS = 0.5
 _LIMIT = timedelta(seconds=60)
-"""Without persistence mode the driver has to start for each query."""
+"""The time limit for a query. Without persistence mode, the driver has to start for each one."""
 _ROUNDED = 3 << 20
-"""nvidia-smi reports whole MiB. The need is the difference of two rounded numbers, and free memory is a third
-one. Without this a job that fills its GPU would seem to lack a MiB."""
+"""The tolerance when needed and free memory are compared. nvidia-smi reports whole MiB, and three rounded
+numbers are involved. Without it, a job that fills its GPU would seem to lack a MiB.
+"""
 
 
 class NoInventoryError(CwError):
@@ -60,7 +63,7 @@ class NoInventoryError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class GpuDevice:
-    """One GPU; memory in bytes."""
+    """One GPU of this machine. Memory sizes are in bytes."""
 
     uuid: str
     name: str
@@ -81,16 +84,16 @@ class GpuDevice:
 
 @dataclass(frozen=True, slots=True)
 class GpuContext:
-    """One process on one GPU."""
+    """The memory that one process has on one GPU."""
 
     uuid: str
     pid: int
     used: int | None
-    """Bytes, if the driver tells."""
+    """The size in bytes; None if the driver does not report it."""
 
 
 def parse(text: str) -> list[GpuDevice]:
-    """The lines of `nvidia-smi --query-gpu`, sizes in MiB.
+    """Parse the output of `nvidia-smi --query-gpu`, whose sizes are in MiB.
 
     :raises ValueError: the lines have another format.
     """
@@ -103,7 +106,7 @@ def parse(text: str) -> list[GpuDevice]:
 
 
 def parse_contexts(text: str) -> list[GpuContext]:
-    """The lines of `nvidia-smi --query-compute-apps`, sizes in MiB.
+    """Parse the output of `nvidia-smi --query-compute-apps`, whose sizes are in MiB.
 
     :raises ValueError: the lines have another format.
     """
@@ -134,7 +137,7 @@ def _query(query: str, script: str) -> str:
 
 
 def read() -> list[GpuDevice]:
-    """All that we may open, in the order of their PCI addresses.
+    """Return all GPUs that we may open, in the order of their PCI addresses.
 
     :raises NoInventoryError: the GPUs can't be queried.
     """
@@ -145,7 +148,7 @@ def read() -> list[GpuDevice]:
 
 
 def contexts() -> list[GpuContext]:
-    """Who has memory on the GPUs; empty if the driver does not tell."""
+    """Return the processes that have memory on the GPUs; empty if the driver does not report them."""
     try:
         return parse_contexts(_query("--query-compute-apps=gpu_uuid,pid,used_memory", _NVML_PROCESSES))
     except (NoInventoryError, ValueError):
@@ -155,8 +158,10 @@ def contexts() -> list[GpuContext]:
 def attribute_to_job(
     gpus: Sequence[GpuDevice], running: Sequence[GpuContext], pids: Collection[int]
 ) -> list[GpuDevice]:
-    """A job's GPUs, without the memory of other processes. If the driver does not name the job's processes
-    (as in another pid namespace) or their sizes, all memory counts: too much is safer than too little."""
+    """Return a job's GPUs, without the memory of other processes. If the driver does not name the job's
+    processes (as in another pid namespace) or their sizes, all memory counts: too much is safer than too
+    little.
+    """
     own = [one for one in running if one.pid in pids]
     if not own or any(one.used is None or one.uuid not in {gpu.uuid for gpu in gpus} for one in own):
         return list(gpus)
@@ -170,8 +175,10 @@ def attribute_to_job(
 
 
 def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[str, int]:
-    """Bytes that a job freed between the two readings, by UUID. A restore will need them. On a shared GPU the
-    difference would include what others did meanwhile."""
+    """Return the bytes that a job freed between two readings, by GPU UUID. A restore will need them.
+
+    On a shared GPU the job's own use counts, because the difference would include what others did meanwhile.
+    """
     now = {gpu.uuid: gpu.used for gpu in after}
     return {
         gpu.uuid: gpu.used if gpu.shared else max(0, gpu.used - now.get(gpu.uuid, gpu.used)) for gpu in before
@@ -179,13 +186,15 @@ def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[st
 
 
 def fits(needed: int, free: int) -> bool:
-    """Whether that many bytes are free, as far as the readings can tell."""
+    """Return whether that many bytes are free, as far as the readings can tell."""
     return needed <= free + _ROUNDED
 
 
 def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str]:
-    """GPUs with less free memory than needed. A restore that runs out of memory is final: the driver never
-    retries (NVIDIA/cuda-checkpoint#44)."""
+    """Return a line for each GPU that has less free memory than `wanted`.
+
+    A restore that runs out of memory is final: the driver never retries (NVIDIA/cuda-checkpoint#44).
+    """
     free = {gpu.uuid: gpu.free for gpu in gpus}
     return [
         f"{uuid}: {size >> 20} MiB are needed, {free.get(uuid, 0) >> 20} MiB are free"
@@ -195,7 +204,7 @@ def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str
 
 
 class GpuMemoryGoneError(CwError):
-    """Other processes use the GPU memory that the job had. It stands still and loses nothing.
+    """Other processes use the GPU memory that the job had. The job stays stopped and loses nothing.
 
     Fix: free the GPUs, then resume the job with `cw-snapshot gpu-back JOB`. Or kill it and restore it on
     other GPUs.

@@ -1,4 +1,4 @@
-"""Which GPU replaces which in a restore. Pure.
+"""Choosing which GPU replaces which in a restore.
 
 The driver wants a pair for every GPU that the processes could open, used or not (cuda.h,
 CUcheckpointRestoreArgs), and none if all stay.
@@ -17,17 +17,18 @@ _BUSY = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class SavedGpu:
-    """A GPU at the take; memory in bytes."""
+    """A GPU as the snapshot records it. Memory sizes are in bytes."""
 
     uuid: str
     name: str
     total: int
     needed: int = 0
-    """What the job had on it."""
+    """The memory that the job had on it."""
 
 
 def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str, str] | None:
-    """The new UUID for each old one. Empty if all stay, None if there are too few of a model.
+    """Return the new UUID for each old one: empty if the job gets the same GPUs, None if there are too few of
+    a model.
 
     A GPU that is still there stays. The others pair up in order, which keeps a rank beside its NIC and NUMA
     node. Only one whose memory would not fit goes elsewhere; if it fits nowhere, the caller has to refuse.
@@ -46,7 +47,11 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
 
 
 def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
-    """The largest chooses first: whatever has room for it has room for the rest, so it can't choose badly."""
+    """Pair GPUs of one model in order, where the memory fits.
+
+    The GPU with the largest need chooses first: whatever has room for it has room for the rest, so it can't
+    choose badly.
+    """
     meant_for = dict(zip(offered, leaving, strict=False))
     left, found = list(offered), {}
     for old in sorted(leaving, key=lambda one: -one.needed):
@@ -65,9 +70,11 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
 
 
 def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
-    """The job's GPUs, for an older snapshot that names only the node's. All, if they can't be told.
+    """Return the job's GPUs for an older snapshot that lists all GPUs of its node; all of them if that is
+    ambiguous.
 
-    Its bytes are what anybody freed during the take, so they may miss an idle GPU or include a neighbour's.
+    Such a snapshot records what anybody freed during the take, so it may miss an idle GPU or include another
+    job's.
     """
     used = [old for old in node if old.needed]
     if not 0 < len(now) < len(node):

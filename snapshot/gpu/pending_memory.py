@@ -35,7 +35,7 @@ def record(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
 
 
 def needed_by(pids: Iterable[int]) -> dict[str, int]:
-    """Return the recorded need of these processes, which all belong to one tree."""
+    """Return the GPU memory that was recorded for these processes of one tree, in bytes by GPU UUID."""
     found: dict[str, int] = {}
     for pid in pids:
         with suppress(procfs.ProcessGoneError, FileNotFoundError):

@@ -1,4 +1,4 @@
-"""The RDMA devices that a job has open, and those that a place offers.
+"""Finding the RDMA devices that a job has open, and those that a node or container offers.
 
 NCCL keeps a device's name, so a restored job needs the same names (docs/internals/verbs.md). Both are read
 through the job's own /dev and /sys: with SR-IOV each pod has other devices, which the agent may not see.
@@ -21,23 +21,27 @@ _NAME = re.compile(rb"[!-~]{1,63}")
 
 
 def _name(file: str, root: Root) -> str:
-    """Empty if unknown. Documentation/ABI/stable/sysfs-class-infiniband in Linux."""
+    """Return the device name of a uverbs file; empty if unknown (Linux's
+    Documentation/ABI/stable/sysfs-class-infiniband).
+    """
     with suppress(OSError), open_path(resolve(f"{CLASS}/{file}/ibdev", root), root) as held:
         if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there
-            with held.path.open("rb") as told:
-                if name := _NAME.fullmatch(told.read(65).strip()):
+            with held.path.open("rb") as text:
+                if name := _NAME.fullmatch(text.read(65).strip()):
                     return name[0].decode()
     return ""
 
 
 def in_use(paths: Iterable[str], root: Root) -> list[str]:
-    """The names of the devices among the paths of a job's open files."""
+    """Return the names of the devices among the paths of a job's open files."""
     files = {path.removeprefix(f"{FILES}/") for path in paths}
     return sorted({_name(file, root) for file in files if _FILE.fullmatch(file)} - {""})
 
 
 def available(root: Root) -> list[str] | None:
-    """The names of the devices whose files a job would have there; None if some can't be found out."""
+    """Return the names of the RDMA devices that a job with this root folder can open; None if some are
+    unknown.
+    """
     try:
         with open_path(FILES, root) as folder:
             files = [file.name for file in folder.path.iterdir() if _FILE.fullmatch(file.name)]

@@ -1,0 +1,1 @@
+"""Edits of criu's image files, after a dump or before a restore. repairs.py says when each repair runs."""

@@ -1,4 +1,5 @@
-"""The caches of SSSD and nscd, which every process that looks up a user or a host maps read-only.
+"""Leaving the caches of SSSD and nscd out of a snapshot. Every process that looks up a user or a host maps
+them read-only.
 
 Their content belongs to one node and one instant, and nscd's are often deleted, or on a mount that the job
 can't see. So criu is told to leave them out, and the images get a memfd of the same size instead. It reads as
@@ -35,20 +36,18 @@ since gc_cycle has changed, and divides by `module` until then. For SSSD zeros a
 header or record (src/sss_client/nss_mc_common.c)."""
 
 _RECORD_FILE = "daemon-caches"
-_MEMFD = 18
-"""criu/images/fdinfo.proto, fd_types."""
 _MEMFD_MAGIC, _PAGEMAP_MAGIC = 0x48453499, 0x56084025
 _SEAL_SEAL = 1
 
 
 def is_cache(path: str) -> bool:
-    """:param path: as /proc shows it."""
+    """Return whether a path, as /proc shows it, is a cache of SSSD or nscd."""
     path = path.removesuffix(" (deleted)")
     return path in _OF_SSSD or _OF_NSCD.fullmatch(path) is not None
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Before the pause: find the caches that a tree only reads.
+    """Record the caches that a tree maps read-only. Call it before the pause.
 
     :param folder: where criu's images will be.
     """
@@ -80,19 +79,22 @@ def _recorded_caches(folder: Path) -> dict[str, Any]:
 
 
 def external(folder: Path) -> list[str]:
-    """What :func:`prepare` has found, for criu's option of this name."""
+    """Return the caches that :func:`prepare` has recorded, as values for criu's option `external`."""
     return list(_recorded_caches(folder))
 
 
 def _links(pid: int) -> Iterator[tuple[str, Path]]:
-    """SSSD's clients open and map through one mount, so the mappings are enough to find their descriptors."""
+    """Yield the path and the /proc link of each cache that a process maps.
+
+    SSSD's clients open and map through one mount, so the mappings also identify their descriptors.
+    """
     for m in procfs.mappings(pid):
         if not m.private and is_cache(m.name):
             yield m.name, procfs.PROC / str(pid) / "map_files" / f"{m.start:x}-{m.end:x}"
 
 
 def _identify(link: Path) -> tuple[str, os.stat_result]:
-    """criu's name for an external file (criu/files-reg.c, dump_one_reg_file)."""
+    """Return criu's name for an external file (criu/files-reg.c, dump_one_reg_file), and the file's stat."""
     fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
     try:
         seen = os.fstat(fd)
@@ -102,7 +104,7 @@ def _identify(link: Path) -> tuple[str, os.stat_result]:
 
 
 def replace_with_stale(folder: Path) -> None:
-    """After the dump: put stale caches in the place of those that :func:`prepare` found."""
+    """After the dump, replace the recorded caches in the images with memfds that read as stale."""
     if not (caches := _recorded_caches(folder)):
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -117,17 +119,13 @@ def replace_with_stale(folder: Path) -> None:
             memfd.id, memfd.flags, memfd.pos = entry.id, reg.flags & ~os.O_NOFOLLOW, reg.pos
             memfd.inode_id = inodes[reg.name]
             memfd.fown.CopyFrom(reg.fown)
-            entry.type = _MEMFD
+            entry.type = images.FD_MEMFD
             entry.ClearField("reg")
             replaced.add(entry.id)
     if not replaced:
         return
     images.store(folder / "files.img", entries)
-    for table in folder.glob("fdinfo-*.img"):
-        descriptors = images.load(table, "fdinfo", "fdinfo_entry")
-        for descriptor in (d for d in descriptors if d.id in replaced):
-            descriptor.type = _MEMFD
-        images.store(table, descriptors)
+    images.set_descriptor_type(folder, replaced, images.FD_MEMFD)
     for pid, mm in images.memory_maps(folder).items():
         of_files = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
         if mapped := [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & of_files]:

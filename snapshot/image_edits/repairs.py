@@ -1,6 +1,7 @@
-"""When we repair criu images that are wrong or that no restore could use.
+"""Runs the repairs of criu's images at the right points of a take and a restore.
 
-Each kind of fault has a module of its own; this one says when they act.
+criu writes some state wrongly, or in a form that no restore could use. Each such fault has a module of its
+own.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.patch_
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Before the pause: look up what criu or a repair will need during it."""
+    """Before the pause, look up what criu or a repair will need during it."""
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
     unix_images.prepare(folder)
@@ -37,7 +38,7 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
 
 
 def while_stopped(folder: Path, root: Root, members: Sequence[TreeProcess]) -> list[Finding]:
-    """Within the pause: only what can't be known any more once the job runs.
+    """Run the repairs that need the stopped job. They lengthen the pause.
 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
@@ -48,9 +49,9 @@ def while_stopped(folder: Path, root: Root, members: Sequence[TreeProcess]) -> l
 
 
 def after_pause(folder: Path) -> list[Finding]:
-    """When the job runs again, before the images are stored."""
+    """Run the repairs that can wait until the job runs again, before the images are stored."""
     daemon_caches.replace_with_stale(folder)
-    return [finding for mend in _AFTER_PAUSE for finding in mend(folder)]
+    return [finding for repair in _AFTER_PAUSE for finding in repair(folder)]
 
 
 def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
@@ -66,5 +67,5 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
 
 def before_export(folder: Path) -> None:
     """Repair what older versions stored incorrectly. Correct images are left unchanged."""
-    for mend in _OF_OLDER_SNAPSHOTS:
-        mend(folder)
+    for repair in _OF_OLDER_SNAPSHOTS:
+        repair(folder)

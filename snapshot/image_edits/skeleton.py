@@ -1,4 +1,6 @@
-"""Small queries and edits of a skeleton, for state that criu should not restore literally."""
+"""Queries and edits of a skeleton (criu's images of a tree), for state that criu should not restore as
+dumped.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +31,9 @@ _RSEQ_BYTES = 32
 
 
 class PidTakenError(CwError):
-    """The job has just started a task with pid {pid}, which the criu that was to restore it has, too.
+    """The job has just started a task with pid {pid}, but on the target node criu itself has that pid.
 
-    Fix: raise kernel.pid_max on the destination, or use `take --stop` and `restore --nodes`.
+    Fix: raise kernel.pid_max on the target node, or use `take --stop` and `restore --nodes`.
     """
 
     code = "pid-taken"
@@ -39,7 +41,7 @@ class PidTakenError(CwError):
 
 
 class StrayTasksError(CwError):
-    """criu restored some processes outside the job's tree; the half-made tree was removed.
+    """criu restored some processes outside the job's tree; the partly restored tree was removed.
 
     Fix: this happens to children that the job's root had started before it left their session. Start the
     job with `cw-snapshot run`.
@@ -50,13 +52,15 @@ class StrayTasksError(CwError):
 
 
 def check_no_stray_tasks(imaged: Collection[int], restored: Collection[int]) -> None:
-    """:raises StrayTasksError: a pid of the images is not in the restored tree."""
+    """Raise :class:`StrayTasksError` if a pid of the images is not in the restored tree."""
     if strays := sorted(set(imaged) - set(restored)):
         raise StrayTasksError(evidence=[f"pid {pid}" for pid in strays])
 
 
 def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]:
-    """New files in `folder` for the streams that are criu's images; `streams` gives their sizes."""
+    """Create a file in `folder` for each stream that is one of criu's images. `streams` has their sizes by
+    name.
+    """
     folders = {"image": folder, family_images.FOLDER: folder / family_images.FOLDER}
     made = {}
     for name, size in streams.items():
@@ -78,7 +82,9 @@ def remove_images(folder: Path) -> None:
 
 
 def layouts(folder: Path) -> dict[int, ProcessLayout]:
-    """For each process that has memory, its mappings and the bytes that are left to the kernel."""
+    """Return the mappings of each process that has memory, and the ranges that a restore must not
+    overwrite.
+    """
     return {
         task.ns_pid: (
             images.vmas(folder, task.ns_pid),
@@ -90,8 +96,9 @@ def layouts(folder: Path) -> dict[int, ProcessLayout]:
 
 
 def used_pids(folder: Path) -> set[int]:
-    """The pids that a restore needs. Among them are those of exited processes whose files in /proc the job
-    has open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process)."""
+    """Return the pids that a restore needs. Among them are those of exited processes whose files in /proc the
+    job has open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process).
+    """
     used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
     if (path := folder / "remap-fpath.img").exists():
         remaps = images.load(path, "remap_file_path", "remap_file_path_entry")
@@ -100,8 +107,10 @@ def used_pids(folder: Path) -> set[int]:
 
 
 def pid_floor(used: Collection[int], pid_max: int) -> int:
-    """A pid above which criu and its helpers find room that no restored task needs: above the
-    highest one, or at the start of the widest gap when that is too near to `pid_max`."""
+    """Return a pid after which criu and its helpers can take pids that no restored task needs.
+
+    It is the highest used pid or, if that is too near to `pid_max`, the start of the widest gap.
+    """
     highest = max(used)
     if highest + _PID_ROOM < pid_max:
         return highest
@@ -111,13 +120,16 @@ def pid_floor(used: Collection[int], pid_max: int) -> int:
 
 
 def distant_pid(used: Collection[int], pid_max: int) -> int:
-    """Like :func:`pid_floor`, for a job that still runs and takes more pids: the middle of the widest gap."""
+    """Return the middle of the widest gap between used pids.
+
+    It replaces :func:`pid_floor` for a job that still runs, and so takes more pids.
+    """
     width, before = max((after - before, before) for before, after in pairwise(sorted({1, *used, pid_max})))
     return before + width // 2
 
 
 def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
-    """The threads of the processes that we have stopped, with the pid of each, as criu has dumped them.
+    """Return (pid, tid) of each dumped thread whose process we stopped ourselves.
 
     :raises TreeChangedError: the dumped tree is another one.
     """
@@ -130,7 +142,9 @@ def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
 
 
 def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-    """Like :func:`outside_pipes`, and prepare those that were output to become our log."""
+    """Return :func:`outside_pipes`, after editing the output pipes among them so that our log can replace
+    them.
+    """
     pipes = outside_pipes(folder, stdio)
     if outputs := {pipe for pipe, fd in pipes.items() if fd}:
         append_to_log(folder, outputs)
@@ -149,8 +163,11 @@ def clear_death_signal(folder: Path) -> None:
 
 
 def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
-    """Rewind the threads' images, as the plugin rewound the threads, to the system call that the take
-    interrupted (criu_cow_c/base/rewind.h; x86_64 only, where two bytes are `syscall`)."""
+    """Edit the threads' images so that they restart the system call that the take interrupted.
+
+    The plugin has done the same to the live threads (criu_cow_c/rewind.h). x86_64 only, where `syscall` has
+    two bytes.
+    """
     for tid in tids:
         path = folder / f"core-{tid}.img"
         (core,) = images.load(path, "core", "core_entry")
@@ -203,7 +220,7 @@ def add_missing_pagemap_entries(folder: Path) -> None:
 
 
 def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
-    """(address, bytes) of every thread's registered rseq area."""
+    """Return (address, bytes) of every thread's registered rseq area."""
     found = []
     for tid in task.threads:
         path = folder / f"core-{tid}.img"
@@ -218,7 +235,8 @@ def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
 
 
 def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-    """Pipes of the job's stdio whose other end was outside the tree: pipe text -> fd (0, 1, 2).
+    """Return the job's stdio pipes whose other end was outside the tree, as a map from link text to 0, 1 or
+    2.
 
     :param stdio: link text of fds 0, 1 and 2 of the root at the take.
     """

@@ -1,4 +1,4 @@
-"""Linux interfaces: /proc, page maps, cgroups, nftables, process trees.
+"""Wrappers of Linux interfaces: /proc, page maps, cgroups and process trees. Start at procfs.py and tree.py.
 
-Knows nothing of criu or snapshots.
+access/ has permissions and safe paths, net/ the network interfaces. Nothing here knows criu or snapshots.
 """

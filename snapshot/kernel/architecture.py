@@ -28,12 +28,12 @@ _NUMBERS = {
 
 
 def call_number(name: str) -> int:
-    """The number of a system call on this machine."""
+    """Return the number of a system call on this machine."""
     return _NUMBERS[name][ARM]
 
 
 def sve_bits() -> int:
-    """The length of a new process's SVE vectors; 0 without SVE (Documentation/arch/arm64/sve.rst)."""
+    """Return the length of a new process's SVE vectors; 0 without SVE (Documentation/arch/arm64/sve.rst)."""
     try:
         return 8 * int(Path("/proc/sys/abi/sve_default_vector_length").read_text())
     except FileNotFoundError:

@@ -2,7 +2,8 @@
 
 Both versions: memory.max and pids.max of version 2 (Documentation/admin-guide/cgroup-v2.rst),
 memory.limit_in_bytes and pids.max of version 1 (cgroup-v1/memory.rst, pids.rst). The limit of an outer group
-applies to everything in it, so every group up to the root counts. Only facts, no decisions.
+applies to everything in it, so every group up to the root counts. This module only reads and moves; the
+callers decide.
 """
 
 from __future__ import annotations
@@ -62,7 +63,9 @@ class PidsGroup:
     refused: int = 0
     """How many forks have failed at a limit."""
     keeps_shadows: bool = False
-    """Version 2, where they can't leave it: see :func:`leave_pids_groups`."""
+    """True with cgroup version 2, where shadows can't leave the group and count against its limit; see
+    :func:`leave_pids_groups`.
+    """
 
     def __str__(self) -> str:
         return f"{self.place}: pids.max {self.limit}, {self.tasks} tasks"
@@ -74,14 +77,14 @@ class Hierarchy:
 
     version: int
     controllers: frozenset[str]
-    """Version 1 only; version 2 lists them in each folder."""
+    """The controllers of a version 1 hierarchy. Version 2 lists them in each folder."""
     root: str
     """Which group is mounted: "/", or a container's own."""
     mount: Path
 
 
 def hierarchies(mountinfo: str) -> list[Hierarchy]:
-    """The hierarchies in a text like /proc/PID/mountinfo (proc(5))."""
+    """Return the hierarchies in a text like /proc/PID/mountinfo (proc(5))."""
     versions = {"cgroup": 1, "cgroup2": 2}
     return [
         Hierarchy(version, frozenset(m.options if version == 1 else ()), m.source, Path(m.point))
@@ -112,8 +115,8 @@ def node_cgroup_view() -> Iterator[list[Hierarchy]]:
 
 
 def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str) -> list[Path]:
-    """The folders of a process's group and its ancestors, innermost first; empty if they can't be seen from
-    here.
+    """Return the folders of a process's group and its ancestors, innermost first; empty if they can't be seen
+    from here.
 
     :param membership: a text like /proc/PID/cgroup.
     """
@@ -138,8 +141,9 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
 
 
 def folders(pids: Iterable[int], controller: str) -> list[Path]:
-    """The groups of some processes and their ancestors, each one once, the innermost first. Processes that
-    have exited are left out."""
+    """Return the groups of some processes and their ancestors, each one once, the innermost first. Processes
+    that have exited are left out.
+    """
     found: set[Path] = set()
     with node_cgroup_view() as mounted:
         for pid in pids:
@@ -169,7 +173,7 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
 
 
 def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
-    """The groups among these folders (innermost first) that have a limit, plus the machine."""
+    """Return the groups among these folders (innermost first) that have a limit, plus the machine."""
     found = []
     kills_all = False
     for folder in places:
@@ -183,7 +187,7 @@ def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
 
 
 def machine(*, kills_all: bool = False) -> MemoryGroup:
-    """The machine as if it were a group."""
+    """Return the whole machine's memory as if it were a cgroup."""
     info = procfs.meminfo()
     used = info["MemTotal"] - info["MemAvailable"]
     kills = _fields(procfs.PROC / "vmstat").get("oom_kill", 0)
@@ -191,12 +195,12 @@ def machine(*, kills_all: bool = False) -> MemoryGroup:
 
 
 def memory_of(pids: Iterable[int]) -> list[MemoryGroup]:
-    """Everything that limits the memory of some processes."""
+    """Return every cgroup that limits the memory of these processes, and the machine itself."""
     return memory_groups(folders(pids, "memory"))
 
 
 def swap_left(places: Iterable[Path]) -> int:
-    """Bytes that the innermost of these groups may still swap out."""
+    """Return how many bytes the innermost of these groups may still swap out."""
     left = procfs.meminfo()["SwapFree"]
     for folder in places:
         with suppress(OSError):
@@ -218,7 +222,9 @@ def pids_group(folder: Path) -> PidsGroup | None:
 
 
 def pids_of(pids: Iterable[int]) -> list[PidsGroup]:
-    """Everything that limits the number of tasks of some processes, except the user's RLIMIT_NPROC."""
+    """Return every cgroup that limits the number of tasks of these processes. RLIMIT_NPROC is not
+    considered.
+    """
     return list(filter(None, map(pids_group, folders(pids, "pids"))))
 
 

@@ -18,8 +18,9 @@ _SWITCHES = (
     ("freezer", "freezer.self_freezing", "freezer.state", "THAWED"),
     ("", "cgroup.freeze", "cgroup.freeze", "0"),
 )
-"""Controller, the file that is 1 in the group that was told to freeze, and what to write where to thaw it.
-A machine may have both versions."""
+"""For each cgroup version: the controller, the file that reads 1 in a group that was asked to freeze, and the
+file and word that thaw it. A machine may have both versions.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +33,7 @@ class FrozenGroup:
 
 
 def frozen_groups(pids: Collection[int]) -> Iterator[FrozenGroup]:
-    """The groups of some processes, and their ancestors, that keep them frozen."""
+    """Yield the cgroups that keep these processes frozen: their own, or ancestors of those."""
     for controller, asked, switch, word in _SWITCHES:
         for folder in cgroups.folders(pids, controller):
             with suppress(OSError):  # a root group has no such file

@@ -1,4 +1,6 @@
-"""Finding who has something open. It reads every process of the node: use it to explain a conflict."""
+"""Finding the processes that have something open. It reads every process of the node, so use it only to
+explain a conflict.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ class DescriptorHolder:
 
 
 def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
-    """The descriptors with a wanted link text. No file system is asked: one of them may hang."""
+    """Yield the descriptors whose link text is `wanted`. No file system is accessed, because one of them may
+    hang.
+    """
     for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
         with suppress(procfs.ProcessGoneError, PermissionError):
             for one in procfs.descriptors(pid):
@@ -33,7 +37,9 @@ def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
 
 
 def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
-    """Those of a file. In another mount namespace only the last part of its path is the same."""
+    """Yield the descriptors of a file. They are matched by the last part of its path, since the rest differs
+    in another mount namespace.
+    """
     end = path[path.rindex("/") :]
     for holder in find(lambda target: target.endswith(end)):
         with suppress(OSError):
@@ -42,5 +48,5 @@ def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
 
 
 def describe_first(holders: Iterable[DescriptorHolder], unknown: str = "an unknown process") -> str:
-    """The first of them, for a finding's evidence."""
+    """Return "by" and the first holder, for a finding's evidence."""
     return f"by {next(iter(holders), unknown)}"

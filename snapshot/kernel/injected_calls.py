@@ -1,4 +1,6 @@
-"""System calls that only a task itself can make, run in the stopped threads of a restored tree."""
+"""Injecting system calls into the stopped threads of a restored tree, for calls that only a task itself can
+make.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ _ARGUMENTS, _WORDS = 5, struct.Struct("=16Q")
 
 
 class InjectedCallFailedError(CwError):
-    """A system call in the restored job failed in the middle: {why}. The half-made tree was removed.
+    """A system call that the restore made inside the job was cut short: {why}. The partly restored tree was
+    removed.
 
     Fix: restore again, and let nothing signal or trace the job meanwhile.
     """
@@ -29,12 +32,12 @@ class InjectedCallFailedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class InjectedCall:
-    """One call in one thread."""
+    """One system call to run in one thread."""
 
     tid: int
     name: str
     arguments: tuple[int | bytes, ...]
-    """Exactly one is bytes, at most 128: the call gets their address."""
+    """The call's arguments. Exactly one is `bytes`, at most 128 long, and is passed by address."""
 
 
 def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
@@ -62,7 +65,9 @@ def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
 
 
 def _code_address(tid: int) -> int:
-    """Where a process has private code. The program's comes early, so we don't read all its mappings."""
+    """Return the address of some private code of a process. The program's own comes early, so few mappings
+    are read.
+    """
     with (procfs.PROC / f"{tid}/maps").open("rb") as maps:
         rows = map(bytes.split, maps)
         return next((int(r[0].split(b"-")[0], 16) for r in rows if r[1] == b"r-xp" and r[4] != b"0"), 0)

@@ -13,7 +13,7 @@ _OCTAL = re.compile(rb"\\([0-3][0-7]{2})")
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """One line of the table."""
+    """One line of /proc/PID/mountinfo."""
 
     id: int
     device: int
@@ -21,19 +21,21 @@ class Mount:
     """The folder of that device that is mounted."""
     point: str
     flags: tuple[str, ...]
-    """Of this mount."""
+    """The options of this mount."""
     kind: str
     options: tuple[str, ...]
-    """Of its file system."""
+    """The options of its file system."""
 
     @property
     def read_only(self) -> bool:
-        """An overlay without an upper folder says so only in its options."""
+        """Whether the mount is read-only. An overlay without an upper folder says so only in its file
+        system's options.
+        """
         return "ro" in (self.flags[0], self.options[0])
 
     @property
     def upper(self) -> str:
-        """An overlay's upper folder, in the words of whoever mounted it."""
+        """An overlay's upper folder, as the path that was given to mount(2); else empty."""
         named = dict(option.partition("=")[::2] for option in self.options)
         return named.get("upperdir", "") if self.kind == "overlay" else ""
 
@@ -46,7 +48,7 @@ def _text(field: bytes) -> str:
 
 @lru_cache(maxsize=4)  # a node's table is long, and the pause reads again what preflight has read
 def parse_mounts(table: bytes) -> tuple[Mount, ...]:
-    """Mounts in the kernel's order: of two on one point, the later hides the earlier.
+    """Parse a mountinfo file. Of two mounts on one point, the later hides the earlier.
 
     Only spaces and newlines separate: paths may hold any other byte.
     """
@@ -61,5 +63,5 @@ def parse_mounts(table: bytes) -> tuple[Mount, ...]:
 
 
 def visible_to(pid: int) -> dict[str, Mount]:
-    """What a process sees, by mount point."""
+    """Return the mounts that a process sees, by mount point."""
     return {mount.point: mount for mount in parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())}

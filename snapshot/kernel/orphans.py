@@ -15,12 +15,14 @@ CONTAINER_INITS = frozenset(
     | {"cw-standby", "cw-reaper"}
     | {"bwrap", "appinit", "sinit"}  # of sandboxes with a pid namespace
 )
-"""Programs that start one command. So all their other children are that command's orphans."""
+"""The init programs that start exactly one command, so that all their other children are that command's
+orphans.
+"""
 
 
 def looks_like_shadow(pid: int) -> bool:
-    """Any process can take the name, but a shadow has also closed all its descriptors. That is no proof:
-    a take reads only the shadows that its journal names.
+    """Return whether a process has a shadow's name and no descriptors. That is no proof, so a take reads only
+    the shadows in its journal.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -28,7 +30,7 @@ def looks_like_shadow(pid: int) -> bool:
 
 
 def adopting_parent(root: int) -> int:
-    """The parent of `root`, if it adopts the orphans of a pid namespace that is not ours; else 0."""
+    """Return the parent of `root`, if it adopts the orphans of a pid namespace that is not ours; else 0."""
     with suppress(ProcessGoneError, PermissionError):
         parent = procfs.read_stat(root).ppid
         if (
@@ -41,7 +43,9 @@ def adopting_parent(root: int) -> int:
 
 
 def reaper_of(root: int) -> int:
-    """The init whose command is `root`, and whose other children therefore belong to that job; else 0."""
+    """Return the init whose command is `root`, and whose other children therefore belong to that
+    job; else 0.
+    """
     with suppress(ProcessGoneError):
         if (parent := adopting_parent(root)) and procfs.read_stat(parent).comm in {
             *CONTAINER_INITS,
@@ -52,7 +56,7 @@ def reaper_of(root: int) -> int:
 
 
 def children_by_age(init: int) -> list[int]:
-    """The children of a process with one thread, in the order in which they became its children."""
+    """Return the children of a process with one thread, in the order in which they became its children."""
     try:
         return [*map(int, (procfs.PROC / f"{init}/task/{init}/children").read_bytes().split())]
     except (FileNotFoundError, ProcessLookupError):
@@ -60,7 +64,7 @@ def children_by_age(init: int) -> list[int]:
 
 
 def living(pids: list[int]) -> list[int]:
-    """Without shadows and processes that have exited."""
+    """Return `pids` without shadows and processes that have exited."""
     found = []
     for pid in pids:
         with suppress(ProcessGoneError):

@@ -61,7 +61,7 @@ Runs = list[tuple[int, int]]
 def _ioctl(
     fd: int, start: int, end: int, vector: npt.NDArray[np.uint64], excluded: int, wanted: int
 ) -> tuple[int, int]:
-    """One PAGEMAP_SCAN. Returns the number of regions and where the walk ended.
+    """Call PAGEMAP_SCAN once. Return the number of regions and where the walk ended.
 
     The kernel collects 512 regions at a time, and after the last of several such rounds reports the end of
     the one before (fs/proc/task_mmu.c, do_pagemap_scan: walk_end stays set), so we rely on the regions.
@@ -88,13 +88,13 @@ def _ioctl(
 
 
 def scan_is_switched_off() -> bool:
-    """Test switch: make us and criu see a kernel without PAGEMAP_SCAN, as before 6.7."""
+    """Return whether a test makes us and criu work without PAGEMAP_SCAN, as before Linux 6.7."""
     return bool(os.environ.get("CW_SNAPSHOT_TEST_NO_PAGEMAP_SCAN"))
 
 
 @cache
 def supported_categories() -> int:
-    """Categories this kernel knows: 0 without PAGEMAP_SCAN, else the bits used here."""
+    """Return the PAGEMAP_SCAN categories that we use and this kernel knows; 0 without PAGEMAP_SCAN."""
     if scan_is_switched_off():
         return 0
     vector = np.empty((1, 3), np.uint64)
@@ -116,14 +116,15 @@ def supported_categories() -> int:
 
 
 def scan_finds_guards() -> bool:
-    """Whether criu can find guard regions: it knows no other way (criu/mem.c, collect_madv_guards)."""
+    """Return whether criu can find guard regions: it knows no other way (criu/mem.c, collect_madv_guards)."""
     return bool(supported_categories() & _IS_GUARD)
 
 
 @cache
 def _zero_frame() -> int:
-    """Frame of the zero page, which backs anonymous memory that was read but never written; 0 without
-    CAP_SYS_ADMIN. (The huge one has the file bit.)"""
+    """Return the frame of the zero page, which backs anonymous memory that was read but never written; 0
+    without CAP_SYS_ADMIN. (The huge zero page has the file bit.)
+    """
     untouched = mmap.mmap(-1, PAGE_SIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     _ = untouched[0]
     address = ctypes.addressof(ctypes.c_char.from_buffer(untouched))
@@ -156,12 +157,12 @@ def join(runs: Iterable[tuple[int, int]]) -> Runs:
 
 
 def runs_of(addresses: npt.NDArray[np.uint64]) -> Runs:
-    """Runs of single pages, ascending."""
+    """Merge ascending page addresses into (start, bytes) runs."""
     return _merged(np.stack([addresses, addresses + np.uint64(PAGE_SIZE)], axis=1))
 
 
 def addresses_of(runs: Runs) -> npt.NDArray[np.uint64]:
-    """The address of every page of some runs."""
+    """Return the address of every page of some runs."""
     if not runs:
         return np.empty(0, np.uint64)
     starts, sizes = np.array(runs, np.uint64).T
@@ -197,29 +198,32 @@ class Pagemap:
         self.close()
 
     def private_pages(self, start: int, end: int) -> Runs:
-        """Runs of pages that a private mapping does not share with its file and that are not
-        untouched zero pages. Guard regions are left out."""
+        """Return the runs of pages that a private mapping does not share with its file. Untouched zero pages
+        and guard regions are left out.
+        """
         if not self._categories:
             return self._from_file(start, end, _is_private)
         excluded = _IS_FILE | _IS_PFNZERO | (self._categories & _IS_GUARD)
         return self._scan(start, end, excluded, _IS_PRESENT | _IS_SWAPPED)
 
     def guards(self, start: int, end: int) -> Runs:
-        """Guard regions (MADV_GUARD_INSTALL); none where the kernel has no such thing."""
+        """Return the guard regions (MADV_GUARD_INSTALL); none on a kernel without them."""
         if self._categories:
             return self._scan(start, end, 0, _IS_GUARD) if self._categories & _IS_GUARD else []
         return self._from_file(start, end, lambda entries: entries & np.uint64(_PM_GUARD) != 0)
 
     def huge_pages(self, start: int, end: int) -> Runs | None:
-        """Runs of huge pages; None where the kernel has no PAGEMAP_SCAN. 0.7 ms per GiB of
-        small pages, where smaps_rollup takes 15 to 25."""
+        """Return the runs of huge pages; None without PAGEMAP_SCAN. It takes 0.7 ms per GiB of small pages,
+        and smaps_rollup 15 to 25.
+        """
         if not self._categories:
             return None
         return self._scan(start, end, 0, _IS_HUGE)
 
     def own_pages(self, start: int, end: int) -> npt.NDArray[np.bool_]:
-        """For each page whether it is present and no other process has it (bit 56; since 4.2,
-        Documentation/admin-guide/mm/pagemap.rst)."""
+        """Return for each page whether it is present and no other process has it (bit 56, since Linux 4.2;
+        Documentation/admin-guide/mm/pagemap.rst).
+        """
         pages = (end - start) // PAGE_SIZE
         entries = np.empty(pages, np.uint64)
         if os.preadv(self._fd, [entries.view(np.uint8).data], start // PAGE_SIZE * 8) < 8 * pages:
@@ -229,7 +233,7 @@ class Pagemap:
         return own
 
     def frames(self, runs: Runs) -> npt.NDArray[np.uint64]:
-        """Page frame number of every page of some runs; 0 where it has none, as in swap."""
+        """Return the frame number of every page in `runs`; 0 for a page that has none, as in swap."""
         found = np.empty(sum(size for _, size in runs) // PAGE_SIZE, np.uint64)
         at = 0
         for start, size in runs:
@@ -243,8 +247,9 @@ class Pagemap:
         return frames
 
     def shared_frames(self, addresses: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-        """Page frame numbers at ascending addresses; 0 unless the page is present and mapped elsewhere too.
-        Nearby pages are read in one call."""
+        """Return the frame numbers at ascending addresses; 0 unless the page is present and mapped elsewhere
+        too. Nearby pages are read in one call.
+        """
         pages = addresses.view(np.int64) // PAGE_SIZE
         found = np.empty(len(pages), np.uint64)
         gaps = np.flatnonzero(np.diff(pages) > _NEARBY_PAGES) + 1
@@ -260,8 +265,7 @@ class Pagemap:
         return found
 
     def sampled_frames(self, start: int, end: int, step: int) -> list[int]:
-        """Page frame numbers of the private pages whose page number is a multiple of `step`; only
-        of those that are present."""
+        """Return the frame numbers of the present private pages whose page number is a multiple of `step`."""
         found = []
         for begin, size in self.private_pages(start, end):
             first = -(begin // PAGE_SIZE // -step) * step
@@ -297,7 +301,7 @@ class Pagemap:
 
 
 def _is_private(entries: Entries) -> npt.NDArray[np.bool_]:
-    """Which entries of the pagemap file are pages that :meth:`Pagemap.private_pages` names."""
+    """Return which entries of the pagemap file are pages that :meth:`Pagemap.private_pages` names."""
     present = entries & np.uint64(_PM_PRESENT) != 0
     swapped = entries & np.uint64(_PM_SWAPPED) != 0
     others = entries & np.uint64(_PM_FILE | _PM_GUARD) != 0

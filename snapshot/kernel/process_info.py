@@ -1,4 +1,4 @@
-"""The facts that preflight reads once per process and shares among its rules."""
+"""The information from /proc that preflight reads once per process and shares among its checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 
 @dataclass(frozen=True, slots=True)
 class ProcessInfo:
-    """Preflight's facts about one process."""
+    """The status, descriptors and mappings of one process."""
 
     member: TreeProcess
     comm: str
@@ -20,11 +20,11 @@ class ProcessInfo:
     descriptors: list[OpenDescriptor]
     mappings: list[Mapping]
     own_ipc: bool
-    """Its ipc namespace differs from ours."""
+    """True if the process's ipc namespace differs from ours."""
 
     @property
     def who(self) -> str:
-        """The process, as evidence names it."""
+        """The pid and name, for a finding's evidence."""
         return f"pid {self.member.pid} ({self.comm})"
 
     @property
@@ -34,7 +34,7 @@ class ProcessInfo:
 
 
 def gather(tree: Tree) -> list[ProcessInfo]:
-    """Read the facts of every living process of a tree. One that exits meanwhile is left out."""
+    """Read the information on every living process of a tree. One that exits meanwhile is left out."""
     facts = []
     our_ipc = procfs.namespace(os.getpid(), "ipc")
     for member in tree.living:

@@ -1,4 +1,4 @@
-"""Typed readers for /proc. Only facts, no decisions.
+"""Typed readers for /proc.
 
 Every function raises :class:`ProcessGoneError` when the process has exited meanwhile. Formats: proc(5).
 """
@@ -131,7 +131,7 @@ def _read(path: str) -> bytes:
 
 
 def thread_state(pid: int, tid: int) -> str:
-    """State letter of a thread; X when it has exited."""
+    """Return a thread's state letter; X if it has exited."""
     try:
         text = _read(f"/proc/{pid}/task/{tid}/stat")
     except (FileNotFoundError, ProcessLookupError):
@@ -140,12 +140,12 @@ def thread_state(pid: int, tid: int) -> str:
 
 
 def thread_states(pid: int) -> dict[int, str]:
-    """State letter of every thread of a process."""
+    """Return the state letter of every thread of a process."""
     return {tid: thread_state(pid, tid) for tid in thread_ids(pid)}
 
 
 def has_ended(pid: int) -> bool:
-    """Whether a process has exited. It has not if only its main thread has.
+    """Return whether a process has exited. It has not if only its main thread has.
 
     :raises ProcessGoneError: it has exited and was reaped.
     """
@@ -153,7 +153,7 @@ def has_ended(pid: int) -> bool:
 
 
 def children(pid: int) -> list[int]:
-    """Children of all threads of a process, zombies included."""
+    """Return the children of all threads of a process, zombies included."""
     found: list[int] = []
     for tid in thread_ids(pid):
         with suppress(FileNotFoundError, ProcessLookupError):  # it may exit meanwhile
@@ -162,26 +162,26 @@ def children(pid: int) -> list[int]:
 
 
 def ancestors(pid: int) -> Iterator[int]:
-    """Parent, grandparent, … of a process, as far as they still exist and are visible to us."""
+    """Yield a process's parent, grandparent and so on, as far as they exist and are visible to us."""
     with suppress(ProcessGoneError):
         while pid := read_stat(pid).ppid:
             yield pid
 
 
 def status(pid: int) -> dict[str, str]:
-    """/proc/PID/status as a mapping from field to text."""
+    """Return /proc/PID/status as a mapping from field to text."""
     with _gone_as(pid):
         text = (PROC / str(pid) / "status").read_text(errors="replace")
     return {key: value.strip() for key, _, value in (line.partition(":") for line in text.splitlines())}
 
 
 def status_bytes(status: dict[str, str], *fields: str) -> int:
-    """The sum of some sizes of a :func:`status`; missing fields count as 0."""
+    """Return the sum of some sizes of a :func:`status`; missing fields count as 0."""
     return 1024 * sum(int(status.get(field, "0 kB").split()[0]) for field in fields)
 
 
 def ns_pid(pid: int) -> int:
-    """The pid that a process has in its own pid namespace."""
+    """Return the pid that a process has in its own pid namespace."""
     return int(status(pid)["NSpid"].split()[-1])
 
 
@@ -205,7 +205,7 @@ def mappings(pid: int) -> list[Mapping]:
 
 
 def vm_flags(pid: int) -> dict[tuple[int, int], str]:
-    """The two-letter VmFlags of every mapping as one text, keyed by (start, end).
+    """Return the two-letter VmFlags of every mapping as one text, keyed by (start, end).
 
     Reads smaps, which walks the page tables: 10-20 ms per GiB of 4 KiB pages. Never call it
     while the job is stopped.
@@ -224,17 +224,21 @@ def vm_flags(pid: int) -> dict[tuple[int, int], str]:
 
 
 def private_bytes(pid: int) -> int:
-    """Memory that no other process shares with this one; 0 when it has exited. Walks page tables."""
+    """Return the memory that no other process shares with this one; 0 if it has exited. The kernel walks its
+    page tables.
+    """
     return _rolled_up(pid, "Private_")
 
 
 def anonymous_huge_bytes(pid: int) -> int:
-    """Private memory on huge pages; 0 when it has exited. Walks page tables."""
+    """Return a process's private memory on huge pages; 0 if it has exited. The kernel walks its
+    page tables.
+    """
     return _rolled_up(pid, "AnonHugePages")
 
 
 def _rolled_up(pid: int, fields: str) -> int:
-    """The sum of the fields of smaps_rollup whose names have this prefix, in bytes."""
+    """Return the sum of the fields of smaps_rollup whose names have this prefix, in bytes."""
     try:
         text = (PROC / str(pid) / "smaps_rollup").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -256,7 +260,7 @@ def descriptors(pid: int) -> list[OpenDescriptor]:
 
 
 def fdinfo(pid: int, fd: int) -> str:
-    """The text of /proc/PID/fdinfo/FD; empty when the descriptor or the process is gone."""
+    """Return the text of /proc/PID/fdinfo/FD; empty when the descriptor or the process is gone."""
     try:
         return _read(f"/proc/{pid}/fdinfo/{fd}").decode(errors="replace")
     except (FileNotFoundError, ProcessLookupError, PermissionError):
@@ -264,7 +268,7 @@ def fdinfo(pid: int, fd: int) -> str:
 
 
 def copy_descriptor(pid: int, fd: int) -> int:
-    """A duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
+    """Return a duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
     process = os.pidfd_open(pid)
     try:
         return pidfd_getfd(process, fd)
@@ -273,13 +277,14 @@ def copy_descriptor(pid: int, fd: int) -> int:
 
 
 def mount_id(fd: int) -> int:
-    """The id of the mount through which one of our descriptors was opened (proc_pid_fdinfo(5))."""
+    """Return the id of the mount through which one of our descriptors was opened (proc_pid_fdinfo(5))."""
     return int(_read(f"/proc/self/fdinfo/{fd}").partition(b"mnt_id:")[2].split()[0])
 
 
 def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
-    """Each thread that sleeps in a system call, with the call's number and six arguments; none when the
-    process has exited."""
+    """Yield each thread that sleeps in a system call, with the call's number and six arguments; none if the
+    process has exited.
+    """
     with suppress(ProcessGoneError):
         for tid in thread_ids(pid):
             with suppress(OSError):
@@ -289,7 +294,7 @@ def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
 
 
 def mount_points(pid: int) -> dict[int, list[str]]:
-    """Where a process sees each file system, by device number."""
+    """Return where a process sees each file system, by device number."""
     with _gone_as(pid):
         mounts = parse_mounts(_read(f"/proc/{pid}/mountinfo"))
     found: dict[int, list[str]] = {}
@@ -299,19 +304,19 @@ def mount_points(pid: int) -> dict[int, list[str]]:
 
 
 def namespace(pid: int, kind: str) -> int:
-    """Inode of a namespace of a process; kind is `pid`, `mnt`, `net`, `ipc`, `user`, …."""
+    """Return the inode of a process's namespace. `kind` is its name in /proc/PID/ns."""
     with _gone_as(pid):
         return (PROC / str(pid) / "ns" / kind).stat().st_ino
 
 
 @cache
 def own_pid_namespace() -> int:
-    """Inode of the pid namespace that our pids belong to."""
+    """Return the inode of our pid namespace."""
     return namespace(os.getpid(), "pid")
 
 
 def meminfo() -> dict[str, int]:
-    """/proc/meminfo in bytes."""
+    """Return /proc/meminfo, with sizes in bytes."""
     out = {}
     for line in (PROC / "meminfo").read_text().splitlines():
         key, _, value = line.partition(":")
@@ -321,7 +326,7 @@ def meminfo() -> dict[str, int]:
 
 
 def pid_max() -> int:
-    """The number of pids; they wrap around there."""
+    """Return the number of pids; they wrap around there."""
     return int((PROC / "sys/kernel/pid_max").read_text())
 
 

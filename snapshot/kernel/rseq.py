@@ -1,4 +1,4 @@
-"""Restartable sequences on kernels that can't show them to criu.
+"""Turning off restartable sequences (rseq) on kernels that can't show them to criu.
 
 glibc 2.35 and newer register one for every thread. criu reads it with PTRACE_GET_RSEQ_CONFIGURATION, new in
 Linux 5.13, and fails the dump where that is missing (criu/cr-dump.c, check_thread_rseq).
@@ -19,12 +19,14 @@ FIX = f"start the job with `cw-snapshot run` or with GLIBC_TUNABLES={_OFF}, or u
 
 
 def kernel_too_old() -> bool:
-    """Whether this kernel is too old."""
+    """Return whether this kernel is older than 5.13, so that criu can't read a thread's rseq area."""
     return [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < [5, 13]
 
 
 def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """What to add to a new job's environment. The user's own choice stands."""
+    """Return the variables that turn rseq off in a new job, if the kernel is too old and the user has not set
+    the tunable.
+    """
     tunables = environment.get("GLIBC_TUNABLES", "")
     if not kernel_too_old() or f"{_TUNABLE}=" in tunables:
         return {}
@@ -32,7 +34,9 @@ def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def used_by(pid: int, mapped: Iterable[str]) -> bool:
-    """Whether a process, which maps these files, has a glibc that registers them; False if we can't tell."""
+    """Return whether a process that maps these files has a glibc which registers rseq; False if we can't
+    tell.
+    """
     process = PROC / str(pid)
     loaders = (Path(f"{process}/root{path}") for path in mapped if Path(path).name.startswith("ld-"))
     try:

@@ -1,7 +1,7 @@
 """The process tree of a job on one node: finding, stopping and resuming it.
 
 Stopping is strictly top-down and resuming leaf-first, so that no parent in the tree ever runs while a child
-is stopped: a shell with job control would report the child as stopped and continue without it (research: 8 of
+is stopped: a shell with job control would report the child as stopped and continue without it (measured: 8 of
 8 tries with another order).
 """
 
@@ -31,7 +31,7 @@ _CAUSES = {
 """Why a thread that got SIGSTOP may still be in a state."""
 
 _MIN_ORPHAN_SCANS = 16
-"""Looks at the orphans that a stop gets even after its deadline. A quiet job needs two."""
+"""How often a stop may scan for new orphans even after its deadline. A quiet job needs two scans."""
 
 
 class TreeGoneError(CwError):
@@ -67,7 +67,7 @@ class TreeProcess:
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """The members of a tree, parents before children."""
+    """The processes of a job on one node, parents before children."""
 
     root: TreeProcess
     members: tuple[TreeProcess, ...]
@@ -76,7 +76,7 @@ class Tree:
     reaper: int = 0
     """The init that adopts the job's orphans, if the root is its command."""
     orphans: tuple[TreeProcess, ...] = ()
-    """The members that are children of an init, like the root."""
+    """The processes whose parent has exited, and which are now siblings of the root."""
 
     @property
     def living(self) -> tuple[TreeProcess, ...]:
@@ -96,8 +96,8 @@ def _member(pid: int, known: dict[int, int]) -> TreeProcess | None:
 
 
 def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
-    """The tree below `root`, with the job's orphans, as it is now; it may change while we look and
-    afterwards.
+    """Return the tree below `root`, with the job's orphans. A running tree may change during and after the
+    call.
 
     :param known_orphans: take these instead of looking for any.
     """
@@ -127,7 +127,7 @@ def _children(parent: TreeProcess, known: dict[int, int], seen: set[int]) -> lis
 
 
 def _all_stopped(pid: int, left: list[int]) -> bool:
-    """Whether all threads in `left` have stopped. Removes the stopped ones from it."""
+    """Return whether all threads in `left` have stopped. Removes the stopped ones from it."""
     while left:
         if procfs.thread_state(pid, left[-1]) not in "TtZX":
             return False
@@ -184,7 +184,9 @@ class _StopAttempt:
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
     def _new_orphans(self, seen: set[int]) -> list[TreeProcess]:
-        """One that exits while we look may leave others, so "none" counts only if the list has held still."""
+        """Return the orphans that are not in `seen`. One that exits meanwhile may leave others, so an empty
+        result counts only if two scans agree.
+        """
         before = None
         while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
             before = now
@@ -259,8 +261,9 @@ def _describe_states(pid: int, *, explain: bool) -> str:
 
 
 def root_folder(pid: int) -> Path:
-    """Our path to a process's root folder. If it is the same as ours, return ours, which stays valid after
-    the process exits."""
+    """Return our path to a process's root folder. If it is the same as ours, return ours, which stays valid
+    after the process exits.
+    """
     theirs = procfs.PROC / str(pid) / "root"
     try:
         return Path("/") if theirs.samefile("/") else theirs
@@ -296,8 +299,9 @@ def stop(
 
 
 def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = frozenset()) -> None:
-    """Resume members from the leaves up; pass them parents first. Those that somebody else stopped stay
-    stopped."""
+    """Send SIGCONT to `members`, children first; pass them parents first. Those that somebody else stopped
+    stay stopped.
+    """
     for member in reversed(list(members)):
         if not member.zombie and member.pid not in stopped_before:
             with suppress(ProcessLookupError):

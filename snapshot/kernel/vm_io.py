@@ -51,7 +51,7 @@ class UnwritableError(Exception):
 
 
 class ProcessMemory:
-    """The memory of one process.
+    """Reads or writes the memory of another process.
 
     :param pid: in our pid namespace.
     :param writable: open it for writing instead of reading.
@@ -119,7 +119,7 @@ class ProcessMemory:
 
 
 def _address(data: Buffer) -> int:
-    """The address of a buffer's bytes, even if it is read-only."""
+    """Return the address of a buffer's bytes, even if it is read-only."""
     view = memoryview(data)
     if view.readonly:
         return int(np.frombuffer(view, np.uint8).ctypes.data)

@@ -1,4 +1,5 @@
-"""Private pages: shadows, reading them, sharing between forks, and pouring them back.
+"""The private memory of processes: reading it in a take (shadows/) and writing it back (pages.py, staging/).
 
-Knows nothing of files, sockets or the store.
+families.py finds the pages that forked processes still share. Nothing here knows files, sockets or the
+repository.
 """

@@ -1,9 +1,9 @@
-"""Family sets: pages that forked processes still share, found by their page frames.
+"""Finding fork families: groups of forked processes that still share pages, recognized by their page frames.
 
-A page that parent and child have at the same address in the same frame has been the same since
-the fork. It is read, hashed and stored once, and comes back shared: criu fills it in before it
-forks the child again. Poured one by one, such pages would multiply the job's memory (measured: a
-parent of 400 MiB with four workers, 431 MiB before and 2074 MiB after).
+A page that parent and child have at the same address in the same frame has been the same since the fork. It
+is read, hashed and stored once, and comes back shared: criu fills it in before it forks the child again.
+Written to each process separately, such pages would multiply the job's memory (measured: a parent of 400 MiB
+with four workers, 431 MiB before and 2074 MiB after).
 """
 
 from __future__ import annotations
@@ -24,37 +24,40 @@ MIN_SHARED_PAGES = 64
 """A parent and child that share fewer pages form no family. Any two processes share a few by chance, and a
 family costs three small images."""
 _WAITS = (0.0, 0.002, 0.008, 0.03, 0.1)
-"""Seconds before each further look at pages without a frame. Whatever moves them may have lost its CPU."""
+"""Seconds to wait before each new reading of pages that have no frame. The kernel thread that moves them may
+have lost its CPU.
+"""
 _MOST_MOVING = 4096
-"""More pages than these that stay without a frame are in swap. The kernel moves a huge page's worth at a time
-(mm/migrate.c, NR_MAX_BATCHED_MIGRATION)."""
+"""If this many pages stay without a frame, they are in swap and not being moved: the kernel moves a huge
+page's worth at a time (mm/migrate.c, NR_MAX_BATCHED_MIGRATION).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskPages:
-    """The pages of one task."""
+    """The addresses and page frames of one task's pages."""
 
     addresses: UInt64Array
-    """Ascending."""
+    """The pages' addresses, ascending."""
     frames: UInt64Array
-    """Page frame numbers; 0 = not known, such a page is never shared."""
+    """The page frame numbers. 0 means unknown, and such a page never counts as shared."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForkFamily:
-    """Processes that share pages, and these pages: one content for each address."""
+    """A group of forked processes and the pages that they share, with one content for each address."""
 
     root: int
     """The member with no parent in the family."""
     addresses: UInt64Array
-    """Ascending."""
+    """The addresses of the shared pages, ascending."""
     origins: npt.NDArray[np.int64]
     """The member from which each page is to be read."""
     members: Mapping[int, UInt64Array]
     """For each member the addresses at which it has the family's page."""
 
     def pieces(self) -> list[tuple[int, int, int]]:
-        """The pages as (origin, start, bytes), ascending."""
+        """Return the shared pages as (member to read from, start, bytes), ascending."""
         breaks = np.flatnonzero(np.diff(self.origins)) + 1
         found = []
         for part in np.split(np.arange(len(self.addresses)), breaks):
@@ -105,14 +108,14 @@ def _stable_frames(
 
 
 def _indices_of(addresses: UInt64Array, wanted: UInt64Array) -> npt.NDArray[np.intp]:
-    """The indices of those `wanted` that are among the ascending `addresses`."""
+    """Return the indices of those `wanted` that are among the ascending `addresses`."""
     at = np.searchsorted(addresses, wanted)
     places: npt.NDArray[np.intp] = at[at < np.searchsorted(addresses, wanted, side="right")]
     return places
 
 
 def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[ForkFamily]:
-    """Find the families of a tree.
+    """Find the fork families of a tree.
 
     :param pages: the pages of every task whose pages can be shared, parents before children.
     :param parents: the parent of each task.
@@ -137,7 +140,7 @@ def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) ->
 
 
 def shared_pages(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
-    """For each of two tasks, the pages that it shares with the other."""
+    """Return a mask for each of two tasks that marks the pages which it shares with the other."""
     _, c, p = np.intersect1d(child.addresses, parent.addresses, assume_unique=True, return_indices=True)
     same = (child.frames[c] == parent.frames[p]) & (child.frames[c] != 0)
     in_child, in_parent = np.zeros(len(child.addresses), bool), np.zeros(len(parent.addresses), bool)

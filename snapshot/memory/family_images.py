@@ -1,4 +1,4 @@
-"""Families in CRIU's images, as a parent snapshot of an incremental one.
+"""Storing the shared pages of fork families in criu's images, in the form of an incremental dump's parent.
 
 The folder `family` beside the images holds, for each family, one file of pages and for each member
 a pagemap that describes it; the member's own pagemap names those of its pages that are there
@@ -34,7 +34,7 @@ FOLDER = "family"
 _LINK = "parent"
 PE_PARENT, PE_PRESENT = 1, 4
 _NR_PAGES = 2
-"""Field number; its name differs between 4.1 and 4.2."""
+"""The protobuf field number of a pagemap entry's page count, whose name differs between criu 4.1 and 4.2."""
 _MOST_MAPPINGS = 30_000
 """Half of what vm.max_map_count allows by default. A member that would have more is not split."""
 
@@ -44,7 +44,9 @@ def pages_name(family: ForkFamily) -> str:
 
 
 def write(folder: Path, family: ForkFamily) -> None:
-    """Describe a family in the images of its members, all but the pages themselves."""
+    """Write a fork family's pagemap images, and point its members' images at them. The pages themselves are
+    not written.
+    """
     (folder / FOLDER).mkdir(mode=0o700, exist_ok=True)
     present = [pagemap_entry(start, size, PE_PRESENT) for start, size in runs_of(family.addresses)]
     head = images.message("pagemap", "pagemap_head")(pages_id=family.root)
@@ -75,7 +77,7 @@ def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
 
 
 def _shares(vma: Any, family: ForkFamily) -> bool:
-    """Whether a mapping has pages of the family and can be split."""
+    """Return whether a mapping has pages of the family and can be split."""
     kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
     whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
     if not vma.status & kind or vma.flags & whole:
@@ -98,7 +100,7 @@ def _split_mapping(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
 
 
 def link(folder: Path) -> None:
-    """Let criu find the families at a restore."""
+    """Create the link `parent`, by which a restoring criu finds the folder of shared pages."""
     if (folder / FOLDER).is_dir() and not (folder / _LINK).is_symlink():
         (folder / _LINK).symlink_to(FOLDER)
 
@@ -110,13 +112,14 @@ def pagemap_entry(start: int, size: int, flags: int) -> Any:
 
 
 def run_of(entry: Any) -> tuple[int, int]:
-    """Address and bytes of a pagemap entry. criu 4.2 writes the number into a wider field of that name, and
-    reads it from the former one, too."""
+    """Return the address and bytes of a pagemap entry. criu 4.2 writes the count into a new, wider field, and
+    still reads the old one.
+    """
     return entry.vaddr, (entry.nr_pages or getattr(entry, "compat_nr_pages", 0)) * PAGE_SIZE
 
 
 class FamilyPages:
-    """The pages of a family as the bytes of its pages image (a PageSource).
+    """A stream source that reads a fork family's shared pages in the order of its pages image.
 
     :param readers: pid to read from, for each origin.
     :param still_valid: called for each origin after the last read.

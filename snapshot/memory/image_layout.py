@@ -1,4 +1,6 @@
-"""A process's memory layout according to criu's images: its mappings, and what it shares with its family."""
+"""Reading a process's memory layout from criu's images: its mappings, and the pages that it shares since a
+fork.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +30,18 @@ class DumpedMapping:
 
 @dataclass(frozen=True, slots=True)
 class FamilyShare:
-    """The pages that a process shares with its family."""
+    """The pages that a process shares with the others of its fork family."""
 
     pages: str
     """Name of the family's pages image."""
     places: Runs
     """Where the pages of that image are in memory, in the order of the image."""
     own: Runs
-    """The ones that belong to this process."""
+    """Those of the pages that this process has."""
 
 
 def is_needed(name: str) -> bool:
-    """Whether an image, named as a stream of the snapshot, is read here."""
+    """Return whether this module reads the image that has this stream name."""
     kind, _, file = name.partition("/")
     return (
         file.startswith("pagemap-") if kind == family_images.FOLDER else file.startswith(("mm-", "pagemap-"))
@@ -47,7 +49,7 @@ def is_needed(name: str) -> bool:
 
 
 def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[DumpedMapping]:
-    """The mappings of a process, with identical adjacent ones merged.
+    """Return the mappings of a process, with identical adjacent ones merged.
 
     :param files: path of each file, by its id in the images.
     """
@@ -68,7 +70,7 @@ _OF_FILES = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
 
 
 def family_share(folder: Path, ns_pid: int) -> FamilyShare | None:
-    """What a process shares with its family, if it has one."""
+    """Return the pages that a process shares with its fork family; None if it is in none."""
     listing = folder / family_images.FOLDER / f"pagemap-{ns_pid}.img"
     if not listing.exists():
         return None

@@ -1,4 +1,4 @@
-"""Reading a process's private memory, and pouring it into a restored one."""
+"""Reading a process's private memory, and writing it into a restored process."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def save_regions(pid: int, spans: Spans) -> list[SavedRegion]:
 
 
 class ProcessPages:
-    """The private pages of one process, for the repository (its PageSource).
+    """A stream source that reads the private pages of one process.
 
     :param pid: where to read: a shadow, or the stopped process itself.
     :param spans: the mappings to read from there.
@@ -113,7 +113,7 @@ class ProcessPages:
         return sorted(self._here + [(r.start, len(r.data)) for r in self._saved])
 
     def read_from_process(self) -> Runs:
-        """The runs that are not saved ones."""
+        """Return the runs that are read from the process or shadow, without those that were saved earlier."""
         return self._here
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
@@ -164,12 +164,12 @@ ProcessLayout = tuple[list[Vma], list[PreservedRange]]
 
 
 def private_ranges(mappings: Sequence[Vma]) -> Ranges:
-    """The addresses whose pages we carry."""
+    """Return the address ranges whose pages a snapshot stores."""
     return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.is_stored])
 
 
 class ProcessSink:
-    """A restored process that criu still holds, into which pages are poured (its PageSink).
+    """A page sink that writes into a restored process while criu still holds it.
 
     :param pid: in our pid namespace.
     :param mappings: its mappings, from the images.
@@ -196,7 +196,7 @@ class ProcessSink:
             raise PageWriteFailedError(pid=self._memory.pid, address=failed.address, why=why) from failed
 
     def _without_preserved(self, start: int, data: Buffer) -> Iterator[Piece]:
-        """The piece without the bytes that are kept."""
+        """Yield the parts of a piece that lie outside the preserved ranges."""
         at, end = start, start + len(data)
         index = bisect_right(self._kept_ends, start)
         while index < len(self._kept) and self._kept[index].start < end:
@@ -209,8 +209,11 @@ class ProcessSink:
             yield at, memoryview(data)[at - start :]
 
     def zero(self, start: int, nbytes: int) -> None:
-        """A new anonymous mapping is zero already; a private file mapping shows its file there,
-        so zeros must be written (research: a zeroed page came back with the file's bytes)."""
+        """Make a range read as zeros.
+
+        A new anonymous mapping is zero already. A private file mapping would show its file's bytes, so there
+        zeros are written.
+        """
         end = start + nbytes
         index = max(bisect_right(self._starts, start) - 1, 0)
         while start < end and index < len(self.mappings):

@@ -25,7 +25,7 @@ class Ranges:
 
     @classmethod
     def between(cls, starts: Addresses, ends: Addresses) -> Ranges:
-        """The union of ranges that may be unordered, empty or overlapping."""
+        """Return the union of ranges that may be unordered, empty or overlapping."""
         real = starts < ends
         starts, ends = np.sort(starts[real], kind="stable"), np.sort(ends[real], kind="stable")
         edges = np.stack([starts, ends], axis=1).ravel()
@@ -35,7 +35,7 @@ class Ranges:
 
     @classmethod
     def of(cls, runs: Sequence[tuple[int, int]]) -> Ranges:
-        """The union of (start, bytes)."""
+        """Return the union of (start, bytes) runs."""
         starts, sizes = np.array(runs, np.int64).reshape(-1, 2).T
         return cls.between(starts, starts + sizes)
 
@@ -68,7 +68,7 @@ class Ranges:
         return (self._edges.searchsorted(addresses, "right") & 1).astype(bool)
 
     def overlaps(self, other: Ranges) -> bool:
-        """Cheap if either set is small."""
+        """Return whether the sets share an address. It is cheap if either set is small."""
         few, many = sorted((self, other), key=lambda one: len(one._edges))
         if not few:
             return False
@@ -80,7 +80,7 @@ class Ranges:
         return int((self.ends - self.starts).sum())
 
     def bytes_in(self, starts: Addresses, ends: Addresses) -> Addresses:
-        """How many of its bytes lie in each of some ranges."""
+        """Return how many bytes of this set lie in each of the given ranges."""
         return self._below(ends) - self._below(starts)
 
     def _below(self, addresses: Addresses) -> Addresses:
@@ -90,11 +90,11 @@ class Ranges:
         return below
 
     def widened(self, block: int) -> Ranges:
-        """Every aligned block that it touches; `block` is a power of two."""
+        """Return the set rounded outwards to multiples of `block`, a power of two."""
         return Ranges.between(self.starts & -block, self.ends + block - 1 & -block)
 
     def split_at(self, block: int) -> Iterator[tuple[int, int]]:
-        """Its (start, end), cut at every multiple of `block`."""
+        """Yield (start, end) of each range, split at every multiple of `block`."""
         for start, end in self:
             while start < end:
                 stop = min(end, start - start % block + block)

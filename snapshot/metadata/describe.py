@@ -1,4 +1,4 @@
-"""What a snapshot says about its tree: the metadata in the manifest, for `show` and for restore."""
+"""Building the metadata that a snapshot's manifest stores about a tree, for `show` and for a restore."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ from cw_snapshot.snapshot.output import log_pipe
 
 SCHEMA = "cw-snapshot/tree/1"
 CONTAINER_SCHEMA = "cw-snapshot/tree/2"
-"""The same with `container`. Releases that would restore such a tree on the host don't know it."""
+"""The schema of metadata that has a `container`. Old releases, which would restore such a tree on the host,
+refuse it.
+"""
 BEGAN = "CW_JOB_BEGAN"
 """Environment variable of a restored job's cw-init. It holds :attr:`RootProcessInfo.began`, which /proc no
 longer shows."""
@@ -38,7 +40,9 @@ _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 
 
 def process_metadata(member: TreeProcess) -> dict[str, Any]:
-    """Facts about a living process that are not in criu's images. Slow, so call it before the stop."""
+    """Return the metadata of a living process that criu's images lack. It is slow, so call it before the
+    pause.
+    """
     base = Path(f"/proc/{member.pid}")
     status = procfs.status(member.pid)
     return {
@@ -53,7 +57,7 @@ def process_metadata(member: TreeProcess) -> dict[str, Any]:
 
 
 def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[str, Any]:
-    """Facts from criu's images about a process that started after we inspected the others."""
+    """Return a process's metadata from criu's images, for one that started after we inspected the others."""
     facts: dict[str, Any] = {"pid": task.ns_pid}
     if images.has_memory(folder, task.ns_pid):
         (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
@@ -65,7 +69,7 @@ def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[
 
 
 def read_proc_strings(path: Path) -> list[str]:
-    """The NUL-separated words of a file in /proc; none if the process has exited."""
+    """Return the NUL-separated words of a file in /proc; none if the process has exited."""
     try:
         return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
     except OSError:
@@ -74,10 +78,10 @@ def read_proc_strings(path: Path) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class RootProcessInfo:
-    """Facts about the root of a tree."""
+    """What a take needs to know about the root process of a tree."""
 
     shell_job: bool
-    """It leads no session: a plain `python train.py &`."""
+    """True if the root is no session leader, as after a plain `python train.py &`."""
     stdio: dict[str, str]
     """Link texts of its descriptors 0, 1 and 2."""
     began: float
@@ -85,11 +89,11 @@ class RootProcessInfo:
     uid: int
     tmpdir: str
     cgroups: cgroup_files.CgroupView = cgroup_files.CgroupView()  # noqa: RUF009 (frozen)
-    """In case it ends right after the pause."""
+    """The root's cgroups, read early in case the job exits right after the pause."""
     given: tuple[str, ...] = ()
-    """The standard streams that root has opened for it."""
+    """The paths of the standard streams that the superuser opened for the job."""
     log: log_pipe.LogPipe | None = None
-    """:attr:`stdio` has its path in place of its pipe."""
+    """The pipe to the job's log, if any. :attr:`stdio` then has the log's path in place of the pipe."""
 
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
@@ -112,12 +116,14 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
-    """What a restored job's cw-init keeps for :func:`root_process_info`."""
+    """Return the environment variables in which a restored job's cw-init keeps values for
+    :func:`root_process_info`.
+    """
     return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
 
 
 def _init_line(pid: int) -> list[str] | None:
-    """The command line of a cw-init; None for another process."""
+    """Return the command line of a cw-init; None for another process."""
     line = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
     with suppress(procfs.ProcessGoneError):
         if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
@@ -140,11 +146,11 @@ def metadata(
     root: RootProcessInfo,
     families: Sequence[ForkFamily],
 ) -> dict[str, Any]:
-    """The metadata of a tree's manifest.
+    """Return the metadata of a tree's manifest.
 
     :param folder: criu's images.
     :param processes: what :func:`process_metadata` found, for members that are still in the tree.
-    :param families: members' pages that are stored with their family.
+    :param families: the groups of forked processes whose shared pages are stored only once.
     """
     tasks = {t.ns_pid: t for t in images.tasks(folder)}
     known = {p["pid"]: p for p in processes}
@@ -183,7 +189,7 @@ def metadata(
 
 
 def sockets(folder: Path) -> list[dict[str, Any]]:
-    """The tree's sockets as text."""
+    """Return the kind, state and endpoints of each socket in criu's images, as text."""
     found: list[dict[str, Any]] = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("isk"):
@@ -203,7 +209,7 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
 
 
 def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
-    """TCP and UDP sockets of a running tree, in the form of :func:`sockets`
+    """Return the TCP and UDP sockets of a running tree, in the form of :func:`sockets`
     (Documentation/networking/proc_net_tcp.rst).
 
     :param links: the link texts of its descriptors.
@@ -231,7 +237,7 @@ def _endpoint(text: str) -> str:
 
 
 def _address(words: Sequence[int]) -> str:
-    """CRIU stores an address as 32-bit words whose bytes are in network order."""
+    """Format an address that criu stores as 32-bit words whose bytes are in network order."""
     raw = struct.pack(f"={len(words)}I", *words)
     try:
         address = ipaddress.ip_address(raw)

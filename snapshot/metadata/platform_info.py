@@ -1,4 +1,6 @@
-"""What a snapshot assumes of the machine: kernel, CPU, criu, container, privileges."""
+"""Describing the machine of a take (kernel, CPU, criu, container), and checking that another can restore the
+snapshot.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +82,7 @@ def instructions_in(cpuinfo: str) -> frozenset[str]:
 
 
 def describe_machine(criu: Criu) -> dict[str, Any]:
-    """What goes into a snapshot about the machine it was made on."""
+    """Return the description of this machine that a snapshot stores."""
     return {
         "node": platform.node(),
         "kernel": os.uname().release,
@@ -96,14 +98,19 @@ def describe_machine(criu: Criu) -> dict[str, Any]:
     }
 
 
-def page_size(then: Mapping[str, Any]) -> str:
-    """The page size in :func:`describe_machine`, in bytes. x86_64 has only one and does not record it."""
-    return str(then.get("page_size", 4096))
+def page_size(recorded: Mapping[str, Any]) -> str:
+    """Return the page size in bytes from a machine's description. x86_64 has only one, and does not record
+    it.
+    """
+    return str(recorded.get("page_size", 4096))
 
 
 def check_seccomp() -> Iterator[Finding]:
-    """A tracer that has a seccomp filter, even one that allows everything, may not suspend the filters of
-    others (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours."""
+    """Yield a refusal if cw-snapshot itself runs under a seccomp filter.
+
+    A tracer that has a filter, even one that allows everything, may not suspend the filters of others
+    (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours.
+    """
     mode = procfs.status(os.getpid()).get("Seccomp", "0")
     if mode != "0":
         yield Finding(
@@ -117,7 +124,9 @@ def check_seccomp() -> Iterator[Finding]:
 
 
 def _check_clocks() -> Iterator[Finding]:
-    """criu restores into a new time namespace, whose offsets need CAP_SYS_TIME (time_namespaces(7))."""
+    """Yield a refusal if criu would lack CAP_SYS_TIME, which the offsets of the job's new time namespace need
+    (time_namespaces(7)).
+    """
     status = procfs.status(os.getpid())
     of_criu = int(status["CapBnd"], 16) | int(status["CapInh"], 16)  # after root's execve: capabilities(7)
     if Path("/proc/self/ns/time").exists() and not of_criu >> CAP_SYS_TIME & 1:
@@ -130,46 +139,50 @@ def _check_clocks() -> Iterator[Finding]:
         )
 
 
-def _check_container(then: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
     # Older snapshots don't say. A sandbox on this very root folder had no files of its own.
     if (
-        then.get("container") not in (None, namespaces.root_identity())
+        recorded.get("container") not in (None, namespaces.root_identity())
         and not namespaces.running_in_container()
     ):
         yield Finding(
             "container",
             Severity.REFUSAL,
             "the job ran in a container; here it would get the host's files and none of its limits",
-            f"taken in {then.get('node', 'a container')}",
+            f"taken in {recorded.get('node', 'a container')}",
             f"restore it inside a container of the same image, with {namespaces.REQUIRED_PRIVILEGES}",
         )
 
 
-def _check_processor(then: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_processor(recorded: Mapping[str, Any]) -> Iterator[Finding]:
     def refusal(code: str, what: str, evidence: str = "") -> Finding:
         return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
 
-    if then["machine"] != platform.machine():
-        yield refusal("machine", f"the snapshot was taken on {then['machine']}, this is {platform.machine()}")
+    if recorded["machine"] != platform.machine():
+        yield refusal(
+            "machine", f"the snapshot was taken on {recorded['machine']}, this is {platform.machine()}"
+        )
         return
-    if page_size(then) != str(procfs.PAGE_SIZE):
-        evidence = f"{page_size(then)} bytes at the take, {procfs.PAGE_SIZE} here"
+    if page_size(recorded) != str(procfs.PAGE_SIZE):
+        evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
         yield refusal("page-size", "this kernel has another page size", evidence)
-    if missing := sorted(set(then["instructions"]) - cpu_instructions()):
+    if missing := sorted(set(recorded["instructions"]) - cpu_instructions()):
         what = "this processor lacks instructions that the job may use; it would die of SIGILL"
         yield refusal("cpu-features", what, " ".join(missing))
-    elif then.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
-        evidence = f"{then['sve_bits']} bits at the take, {architecture.sve_bits()} here"
+    elif recorded.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
+        evidence = f"{recorded['sve_bits']} bits at the take, {architecture.sve_bits()} here"
         yield refusal("cpu-features", "this processor's SVE vectors have another length", evidence)
-    elif "paca" in cpu_instructions() - set(then["instructions"]):
+    elif "paca" in cpu_instructions() - set(recorded["instructions"]):
         what = "this processor authenticates return addresses, and those on the job's stacks are unsigned"
         yield refusal("cpu-features", what, "paca")
 
 
-def check_compatibility(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
-    """Why a snapshot made on another machine can't, or may not, run here."""
-    found = [*_check_container(then), *_check_clocks(), *_check_processor(then)]
-    made_by = tuple(int(part) for part in then["criu"].split("."))
+def check_compatibility(recorded: Mapping[str, Any], criu: Criu) -> list[Finding]:
+    """Return the findings that keep a snapshot from running here. `then` describes the machine that
+    took it.
+    """
+    found = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded)]
+    made_by = tuple(int(part) for part in recorded["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
     if made_by[:2] > criu.version[:2]:
@@ -178,7 +191,7 @@ def check_compatibility(then: Mapping[str, Any], criu: Criu) -> list[Finding]:
                 "criu-older",
                 Severity.REFUSAL,
                 "the snapshot was made by a newer criu, whose images this one can't read",
-                f"made by criu {then['criu']}, this is {criu.version_text}",
+                f"made by criu {recorded['criu']}, this is {criu.version_text}",
                 f"install criu {'.'.join(map(str, made_by[:2]))} or newer",
             )
         )

@@ -1,4 +1,6 @@
-"""What a snapshot asks for beyond the rights of its job's owner: other uids, capabilities, setuid files.
+"""Finding what a snapshot needs beyond the rights of its job's owner: other uids, capabilities, setuid files.
+
+A restore grants these only with consent (`--trust`).
 
 These checks make the owner that `restore --plan` shows mean something. They are not a sandbox: criu parses
 the images as root, and opens every file that they name (docs/reference/security.md). Root may become any
@@ -24,7 +26,7 @@ _HARMLESS = 1 << 10 | 1 << 14 | 1 << 23
 
 
 class NotTrustedError(CwError):
-    """The snapshot asks for more than a plain job of uid {owner} has; nothing was started.
+    """The snapshot needs more privileges than an ordinary job of uid {owner} has; nothing was started.
 
     Fix: if you trust everyone who can write to this repository, use `restore --trust` (setting `trust`).
     """
@@ -34,7 +36,7 @@ class NotTrustedError(CwError):
 
 
 def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
-    """The uid of a job's recorded owner.
+    """Return the uid of a job's recorded owner.
 
     :param user: the user that `run` started it as, empty for root; None for a tree from `take --pid`.
     """
@@ -45,12 +47,12 @@ def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
 
 
 def uids_of(metadata: Mapping[str, Any]) -> list[int]:
-    """The uids of a tree's tasks. Older snapshots name only the real uids of processes."""
+    """Return the uids of a tree's tasks. Older snapshots name only the real uids of processes."""
     return sorted({*metadata.get("uids", ()), *(p["uid"] for p in metadata["processes"] if "uid" in p)})
 
 
 def uids_in_images(folder: Path) -> list[int]:
-    """The real, effective, saved and file system uids of all threads in criu's images."""
+    """Return the real, effective, saved and file system uids of all threads in criu's images."""
     return sorted({uid for creds in _credentials(folder) for uid in _uids(creds)})
 
 
@@ -66,12 +68,12 @@ def _uids(creds: Any) -> tuple[int, ...]:
 
 
 def _needed_by_tasks(uids: Iterable[int], owner: int) -> list[str]:
-    """A line for each uid that needs consent."""
+    """Return a line of evidence for each uid that needs consent."""
     return [f"a process runs as uid {uid}" for uid in uids if owner not in (0, uid)]
 
 
 def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
-    """A line for each regular file that root may create only with consent."""
+    """Return a line of evidence for each regular file that a restore may create only with consent."""
     lines = []
     for record in made:
         if record.mode & (stat.S_ISUID | stat.S_ISGID):
@@ -82,7 +84,7 @@ def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
 
 
 def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
-    """A line foreverything in the metadata that needs consent.
+    """Return a line of evidence for everything in the metadata that needs consent.
 
     :param made: the regular files that the restore would create.
     """
@@ -90,7 +92,9 @@ def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owne
 
 
 def needed_by_images(folder: Path, owner: int) -> list[str]:
-    """The same check on criu's images, which are authoritative whatever the metadata says."""
+    """Return a line of evidence for everything in criu's images that needs consent. The images are
+    authoritative, whatever the metadata says.
+    """
     lines = []
     for creds in _credentials(folder) if owner else ():
         permitted = sum(word << 32 * index for index, word in enumerate(creds.cap_prm))
@@ -105,7 +109,7 @@ def needed_by_images(folder: Path, owner: int) -> list[str]:
 
 
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
-    """For a take: what its restore will need consent for."""
+    """Return a take's warnings about what its restore will need consent for."""
     what = "the job has more rights than its owner, or other users' files: a restore may need consent"
     lines = [*needed_by_images(folder, owner), *needed_by_files(carried, owner)]
     return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

@@ -42,12 +42,14 @@ def _short(found: object) -> bool:
 
 
 def _integer(found: object) -> bool:
-    """criu writes some negative numbers as large ones."""
+    """Accept any signed or unsigned 64-bit number, because criu writes some negative numbers as
+    large ones.
+    """
     return type(found) is int and -_LARGEST <= found <= 2 * _LARGEST + 1
 
 
 def _time(found: object) -> bool:
-    """In nanoseconds. A tmpfs keeps every 64-bit number of seconds, even before 1970."""
+    """Accept a file time in nanoseconds. A tmpfs keeps every 64-bit number of seconds, even before 1970."""
     return type(found) is int and abs(found) <= (_LARGEST + 1) * _NANOSECONDS
 
 
@@ -56,7 +58,9 @@ def _text(found: object) -> bool:
 
 
 def _path(found: object) -> bool:
-    """A missing place gets created, so its path must not escape the folder that it names."""
+    """Accept only an absolute, normalized path: a restore creates missing paths, so `..` must not lead
+    elsewhere.
+    """
     return isinstance(found, str) and _text(found) and found[:1] == "/" and os.path.normpath(found) == found
 
 
@@ -198,11 +202,11 @@ class MetadataProblem:
 
     what: str
     unknown: bool = False
-    """It has a name that this version does not know; a newer one may."""
+    """True if the metadata has a field that this version does not know, and a newer one may."""
 
 
 def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
-    """What is wrong with a tree's metadata, if anything is. Its schema must be known already."""
+    """Return what is wrong with a tree's metadata, if anything is. Its schema must be known already."""
     if fault := _check_shape(dict(metadata), _TREE, "its tree"):
         return fault
     if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):

@@ -1,4 +1,6 @@
-"""One tree's part in a live migration: leaving, arriving, or standing by.
+"""One tree's role in a live migration: its source (source.py), its target (target.py), or a peer that only
+pauses (paused_peer.py).
 
-Knows no other node: bytes leave through a carrier that the coordinator supplies.
+Nothing here talks to another node: the coordinator supplies a `PageSender`, and decides whether the migration
+commits.
 """

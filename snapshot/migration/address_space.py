@@ -1,4 +1,4 @@
-"""Finding and packing the private pages of one process, or of its shadow."""
+"""Finding the private pages of one process or its shadow, and packing them into batches."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ _readv.restype = ctypes.c_ssize_t
 
 @dataclass(slots=True)
 class AddressSpace:
-    """The mappings of a process."""
+    """The private mappings of a live process, as /proc/PID/smaps shows them."""
 
     flags: dict[tuple[int, int], str] = field(default_factory=dict)
-    """VmFlags of the private ones, by (start, end)."""
+    """The VmFlags of each private mapping, by (start, end)."""
     anonymous: Runs = field(default_factory=list)
     executable: Runs = field(default_factory=list)
 
@@ -66,7 +66,7 @@ class AddressSpace:
         return layout
 
     def private_pages(self, pagemap: Pagemap, *, hugetlb: bool = True) -> Runs:
-        """The pages that have content of their own."""
+        """Return the pages that have content of their own: neither untouched nor shared with a file."""
         spans = [span for span, text in self.flags.items() if hugetlb or "ht" not in text]
         found, reached = list[tuple[int, int]](), 0
         for start, size in join((start, end - start) for start, end in spans):
@@ -77,7 +77,7 @@ class AddressSpace:
 
 
 def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
-    """Which addresses lie in the runs."""
+    """Return a mask of the addresses that lie in `runs`."""
     edges = np.array(runs, np.uint64).reshape(-1, 2).cumsum(axis=1).ravel()
     inside: npt.NDArray[np.bool_] = np.searchsorted(edges, addresses, side="right") % 2 == 1
     return inside
@@ -85,25 +85,31 @@ def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
 
 @dataclass(frozen=True, slots=True)
 class PageSet:
-    """Some pages to send."""
+    """A set of pages of one process that is to be sent to the target."""
 
     pid: int
-    """Where to read them."""
+    """The process or shadow to read them from, in our pid namespace."""
     ns_pid: int
-    """Whose they are."""
+    """The process that they belong to, in the job's pid namespace."""
     addresses: UInt64Array
     exclusive: bool = False
-    """No other process shares them, so the faster call, which would unshare them, may read them (see
-    :mod:`..kernel.vm_io`)."""
+    """True if no other process shares them. Then they are read with process_vm_readv(2), which is faster but
+    would unshare pages.
+    """
     zeros: list[UInt64Array] | None = None
-    """If the destination has zeros there already: collects the pages of zeros, which are not sent."""
+    """If not None, pages of zeros are collected here instead of sent, because the target has zeros there
+    already.
+    """
 
     @property
     def bytes(self) -> int:
         return len(self.addresses) * PAGE_SIZE
 
     def batches(self, count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
-        """:param count: called by each parcel with the bytes that it read, and those that it holds."""
+        """Yield a function for each batch that reads its pages and packs them.
+
+        :param count: called for each batch with the bytes that were read, and the bytes that are sent.
+        """
         for at in range(0, len(self.addresses), MAX_PAGES):
             yield partial(self._pack, self.addresses[at : at + MAX_PAGES], count)
 

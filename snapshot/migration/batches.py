@@ -1,4 +1,6 @@
-"""The parcels of a move: pages, and messages of any size (docs/internals/migrating-a-tree.md)."""
+"""The format of the batches that a migration sends: pages, and control messages of any size
+(docs/internals/migrating-a-tree.md).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ MAX_PAGES = (BATCH_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
 
 
 class BatchDamagedError(CwError):
-    """The destination can't read what the source sent ({why}); the job keeps running where it was.
+    """The migration's target node can't read what the source sent ({why}); the job keeps running where it
+    was.
 
     Fix: install the same version of cw-snapshot on both nodes.
     """
@@ -40,16 +43,16 @@ class BatchDamagedError(CwError):
 
 
 class BatchKind(IntEnum):
-    """What a parcel holds. Each kind of message is sent at most once, in this order."""
+    """What a batch holds. Each kind of control message is sent at most once, in this order."""
 
     PAGES = 0
     FIRST_SKELETON = 1
     FIRST_SHARES = 2
-    """Ends the pre-copy."""
+    """Says which pre-copied pages processes share, and ends the pre-copy."""
     LAST_SHARES = 3
     LAST_SKELETON = 4
     RUNS = 5
-    """Names all pages that the tree has. They have all been sent."""
+    """Lists all pages that the tree has, and means that all have been sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,15 +73,15 @@ class ControlMessage:
         text = json.dumps([self.document, [len(part) for part in self.parts]]).encode()
         views = [memoryview(part) for part in (_LENGTH.pack(len(text)), text, *self.parts)]
         size, room = sum(map(len, views)), BATCH_BYTES - _HEAD.size
-        batch, offset, left = list[memoryview](), 0, room
+        views_of_batch, offset, left = list[memoryview](), 0, room
         for view in views:
             at = 0
             while len(view) - at > left:
-                yield partial(self._pack, size, offset, [*batch, view[at : at + left]])
-                batch, offset, at, left = [], offset + room, at + left, room
-            batch.append(view[at:])
+                yield partial(self._pack, size, offset, [*views_of_batch, view[at : at + left]])
+                views_of_batch, offset, at, left = [], offset + room, at + left, room
+            views_of_batch.append(view[at:])
             left -= len(view) - at
-        yield partial(self._pack, size, offset, batch)
+        yield partial(self._pack, size, offset, views_of_batch)
 
     def _pack(self, size: int, offset: int, views: Sequence[memoryview], buffer: memoryview) -> int:
         _HEAD.pack_into(buffer, 0, VERSION, self.kind, size, offset)
@@ -90,12 +93,12 @@ class ControlMessage:
 
 
 def page_area(buffer: memoryview, count: int) -> memoryview:
-    """Where the content of `count` pages goes in a parcel."""
+    """Return the part of a batch's buffer that takes the content of `count` pages."""
     return buffer[_HEAD.size : _HEAD.size + count * PAGE_SIZE]
 
 
 def finish_page_batch(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
-    """Finish a parcel whose :func:`page_area` is filled. Returns its length."""
+    """Finish a batch whose :func:`page_area` is filled. Returns its length."""
     _HEAD.pack_into(buffer, 0, VERSION, BatchKind.PAGES, ns_pid, len(runs))
     at, table = _HEAD.size + sum(size for _, size in runs), pack_runs(runs)
     buffer[at : at + len(table)] = table
@@ -117,24 +120,24 @@ def _split(data: memoryview, sizes: Sequence[int]) -> list[memoryview]:
 
 
 class BatchDecoder:
-    """Reads parcels in any order, from any thread."""
+    """Decodes batches in any order, from any thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._begun: dict[BatchKind, tuple[memoryview, int]] = {}
 
-    def unpack(self, parcel: memoryview) -> PageBatch | ControlMessage | None:
-        """Pages, which point into the parcel, or the message that it completes.
+    def unpack(self, batch: memoryview) -> PageBatch | ControlMessage | None:
+        """Return a batch's pages, which point into its buffer, or the message that it completes; else None.
 
-        :raises ParcelDamagedError: it is not a parcel of this version.
+        :raises BatchDamagedError: it is not a batch of this version.
         """
         try:
-            version, kind, first, second = _HEAD.unpack_from(parcel)
+            version, kind, first, second = _HEAD.unpack_from(batch)
             if version != VERSION:
                 raise ValueError(f"its format is {version}, not {VERSION}")
             if kind == BatchKind.PAGES:
-                return _pages(first, second, parcel[_HEAD.size :])
-            return self._message(BatchKind(kind), first, second, parcel[_HEAD.size :])
+                return _pages(first, second, batch[_HEAD.size :])
+            return self._message(BatchKind(kind), first, second, batch[_HEAD.size :])
         except (struct.error, ValueError, TypeError, OverflowError, OSError) as error:
             raise BatchDamagedError(why=error) from error
 

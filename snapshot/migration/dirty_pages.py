@@ -1,4 +1,4 @@
-"""Which pages a move sends ahead, and which have changed since.
+"""Finding the pages that a migration pre-copies, and those that the job has changed since.
 
 The pre-copy is read from shadows, which then stay. A page in the same frame as the shadow's page at that
 address is that very page, whatever was mapped, moved, executed or forked meanwhile: a write would have copied
@@ -29,19 +29,22 @@ from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, 
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage, pack_runs
 
 _SAMPLES = 2048
-"""Pages per process."""
+"""How many pages of each process :func:`estimate_dirty_bytes` samples."""
 
 
 @dataclass(slots=True)
 class CopyRound:
-    """What to send in the pre-copy, or in the pause."""
+    """The pages to send in one round of a migration: the pre-copy, or the pause."""
 
     pages: list[PageSet] = field(default_factory=list)
     code: list[PageSet] = field(default_factory=list)
-    """To be read after the dump: criu patches system calls into the job's code for a moment
-    (compel/src/lib/infect.c, compel_execute_syscall)."""
+    """Executable pages, which must be read after the dump: criu briefly patches system calls into the job's
+    code (compel/src/lib/infect.c, compel_execute_syscall).
+    """
     shares: list[tuple[int, int, UInt64Array]] = field(default_factory=list)
-    """A process, its ancestor, and the pages that it takes from the ancestor's pre-copy; parents first."""
+    """(pid, ancestor, addresses) for pages that a process gets from its ancestor's pre-copy instead of being
+    sent; parents first.
+    """
     runs: dict[int, Runs] = field(default_factory=dict)
     """All pages of each process."""
 
@@ -54,7 +57,8 @@ class CopyRound:
 
 
 class PreCopyBaseline:
-    """The shadows of a pre-copy. Its methods raise ShadowDiedError if one that they need is gone.
+    """Compares a tree's pages with the shadows of its pre-copy. Methods raise ShadowDiedError if a shadow
+    that they need is gone.
 
     :param shadows: our pid of each process's shadow, by the process's pid in its own namespace.
     """
@@ -63,14 +67,14 @@ class PreCopyBaseline:
         self._shadows = shadows
         self._zeros: dict[int, list[UInt64Array]] = defaultdict(list)
         self._pagemaps: dict[int, Pagemap] = {}
-        """Kept open: they refer to the shadows even if their pids are reused."""
+        """The shadows' pagemaps, kept open so that they stay valid even if pids are reused."""
 
     def close(self) -> None:
         while self._pagemaps:
             self._pagemaps.popitem()[1].close()
 
     def pre_copy_round(self, parents: Mapping[int, int]) -> CopyRound:
-        """The pre-copy.
+        """Return all pages of the shadows, which the pre-copy sends.
 
         :param parents: the parent of each process, parents first.
         """
@@ -92,11 +96,11 @@ class PreCopyBaseline:
         return found
 
     def covers(self, tree: Tree) -> bool:
-        """Whether the pre-copy knows every pid of the tree."""
+        """Return whether every process of the tree was part of the pre-copy."""
         return all(member.ns_pid in self._pagemaps for member in tree.living)
 
     def add_changes(self, found: CopyRound, tree: Tree, member: TreeProcess, layout: AddressSpace) -> None:
-        """Add what the destination lacks of one process.
+        """Add to `found` the pages of one process that the target lacks.
 
         :raises ProcessGoneError: it has exited.
         """
@@ -105,7 +109,7 @@ class PreCopyBaseline:
             runs = found.runs[ns_pid] = layout.private_pages(pagemap)
             addresses = addresses_of(runs)
             frames = pagemap.shared_frames(addresses)
-        # A write may take a page of hugetlbfs away from the shadow, so none was sent ahead.
+        # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied.
         if huge := [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]:
             frames[within(addresses, huge)] = np.iinfo(np.uint64).max
         if ns_pid in self._pagemaps:
@@ -125,7 +129,10 @@ class PreCopyBaseline:
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
     def shares_message(self, found: CopyRound, kind: BatchKind) -> ControlMessage:
-        """Call it once the pre-copy's pages are sent. Zeros that were left out need no sharing."""
+        """Return the message that tells the target which pages processes share.
+
+        Call it once the pre-copy's pages are sent, because pages of zeros, which were not sent, are left out.
+        """
         parts = []
         for ns_pid, ancestor, addresses in found.shares:
             zero = within(
@@ -140,7 +147,10 @@ class PreCopyBaseline:
             return self._pagemaps[ns_pid].frames(runs)
 
     def _unchanged(self, ns_pid: int, addresses: UInt64Array, frames: UInt64Array) -> npt.NDArray[np.bool_]:
-        """One reading, since the job waits. A page that the kernel moves just now counts as changed."""
+        """Return a mask of the pages that are still in the same frames as the shadow's.
+
+        The job waits, so frames are read only once. A page that the kernel is just moving counts as changed.
+        """
         with _needing_shadow(ns_pid):
             theirs = self._pagemaps[ns_pid].shared_frames(addresses)
         same: npt.NDArray[np.bool_] = (frames == theirs) & (frames != 0)
@@ -158,7 +168,9 @@ def _needing_shadow(ns_pid: int) -> Iterator[None]:
 def _share(
     found: CopyRound, ns_pid: int, ancestor: int, addresses: UInt64Array, same: npt.NDArray[np.bool_]
 ) -> npt.NDArray[np.bool_]:
-    """Have the `same` pages taken from the ancestor, unless they are few. Returns which are."""
+    """Record that a process gets the `same` pages from its ancestor, unless they are few. Return the mask of
+    those recorded.
+    """
     if np.count_nonzero(same) < MIN_SHARED_PAGES:
         return np.zeros_like(same)
     found.shares.append((ns_pid, ancestor, addresses[same]))
@@ -166,8 +178,9 @@ def _share(
 
 
 def estimate_dirty_bytes(tree: Tree, window: timedelta) -> int:
-    """Estimate how many bytes of a running tree change in a time, from the content of random pages. Pages
-    that are rewritten with the same bytes go unnoticed."""
+    """Estimate how many bytes of a running tree change within `window`, from the content of random pages.
+    Pages that are rewritten with the same bytes go unnoticed.
+    """
     before = []
     for member in tree.living:
         with suppress(ProcessGoneError, OSError), Pagemap(member.pid) as pagemap:

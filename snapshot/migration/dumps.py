@@ -1,4 +1,6 @@
-"""The two takes of a departing tree: one makes shadows for the pre-copy, the other leaves it parked."""
+"""The two dumps of a migrating tree: the first makes shadows for the pre-copy, and the final one leaves the
+tree paused.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from cw_snapshot.snapshot.take_errors import ShadowMakerFailedError
 class _MigrationDump(TreeTake):
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
         assert self._root_facts is not None
-        told = describe.metadata(
+        described = describe.metadata(
             self._images,
             self.tree,
             self._criu,
@@ -37,19 +39,21 @@ class _MigrationDump(TreeTake):
             self._root_facts,
             (),
         )
-        return {**told, **self._tuning.metadata(self._images), "boot": procfs.boot_id()}
+        return {**described, **self._tuning.metadata(self._images), "boot": procfs.boot_id()}
 
     def _read_files(self) -> None:
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, self.time_left)
 
     def time_left(self) -> timedelta:
-        """What is left of the pause."""
+        """Return how much of the pause's time limit is left."""
         return self._time_left(self._limits.pause or self._limits.hold)
 
 
 class PreCopyDump(_MigrationDump):
-    """An ordinary take up to `go`, except that it copies no memory: what no shadow has is sent later."""
+    """The dump before the pre-copy: an ordinary take up to `go` that copies no memory. Pages that no shadow
+    has are sent in the pause.
+    """
 
     records: Sequence[FileRecord] = ()
     """The tree's files, after :meth:`image_bundle`."""
@@ -71,7 +75,9 @@ class PreCopyDump(_MigrationDump):
         return {task.ns_pid: task.parent for task in images.tasks(self._images)}
 
     def image_bundle(self) -> ImageBundle:
-        """The skeleton by which the destination checks files and lays out memory. It is never restored."""
+        """Return the skeleton from which the target checks files and lays out memory. It is never
+        restored.
+        """
         assert self._root_facts is not None
         carried = self._files.capture(self._images, self._root_facts, self.tree)
         libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
@@ -87,8 +93,8 @@ class PreCopyDump(_MigrationDump):
 
 
 class FinalDump(_MigrationDump):
-    """A take without shadows. criu holds the tasks until :meth:`detach_paused`, so their pages cannot
-    change.
+    """The dump in a migration's pause. It makes no shadows: criu holds the tasks until :meth:`detach_paused`,
+    so their pages can't change.
     """
 
     _drain_for = "move"
@@ -96,7 +102,7 @@ class FinalDump(_MigrationDump):
     _on_frozen: Callable[[], None]
 
     def dump(self, on_frozen: Callable[[], None]) -> None:
-        """Dump the stopped tree, silence its sockets and rewind its interrupted calls.
+        """Dump the stopped tree, lock its connections and rewind its interrupted system calls.
 
         :param on_frozen: called as soon as pages may be read.
         """
@@ -117,15 +123,17 @@ class FinalDump(_MigrationDump):
         self._on_frozen()
 
     def _read_while_stopped(self) -> None:
-        """:meth:`image_bundle` does that."""
+        """Do nothing: :meth:`image_bundle` reads the files later in the pause."""
 
     def image_bundle(
         self, layouts: Mapping[int, AddressSpace], first: PreCopyDump
     ) -> tuple[ImageBundle, list[dict[str, Any]]]:
-        """The skeleton to restore, and its sockets as they are on the wire."""
+        """Return the skeleton to restore, and the tree's sockets with the addresses that their packets really
+        have.
+        """
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
-            seen = self._foresight.get(ns_pid)
+            seen = self._mapping_info.get(ns_pid)
             vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
         self._read_files()
         self._files.is_own_folder = first._files.is_own_folder
@@ -135,7 +143,7 @@ class FinalDump(_MigrationDump):
         return ImageBundle(self._describe(self._files.records), read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:
-        """Let criu finish. The tree stays stopped and silent."""
+        """Let criu finish. The tree stays stopped, and its connections locked."""
         self._running_session.release(self.time_left)
         return PausedTree.of(self.tree, self.time_left(), table=self._table)
 

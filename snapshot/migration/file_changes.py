@@ -1,7 +1,7 @@
-"""What an arriving tree puts into the file system before the verdict, and how that is kept or undone.
+"""The files and sockets that a migration's target creates before the commit, and how they are kept or undone.
 
-The source may share the file system, and may resume at any moment. So criu binds each unix socket in
-a folder beside its path (criu_cow_c/restore/staged_bind.c), and the socket moves in after the verdict.
+The source may share the file system, and may resume at any moment. So criu binds each unix socket in a folder
+beside its path (criu_cow_c/restore/staged_bind.c), and the socket is renamed to its path after the commit.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class CreatedPath(NamedTuple):
     path: str
     inode: int
     aside: str = ""
-    """The present name, in the same folder, of the file that it replaced."""
+    """The backup name, in the same folder, of the file that this one replaced; empty if there was none."""
 
 
 class SocketDivertingCriu(Criu):
-    """A criu that obeys :func:`divert_socket`."""
+    """A criu with the preloaded library that carries out :func:`divert_socket`."""
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
         ours = native_dir() / "cw_bind_aside.so"
@@ -41,7 +41,7 @@ class SocketDivertingCriu(Criu):
 
 
 def divert_socket(path: str, owner: Credentials | None) -> None:
-    """Make criu bind the socket of this path aside.
+    """Make criu bind the socket of this path in a temporary folder beside it.
 
     :param owner: who criu acts as; None for root.
     """
@@ -50,7 +50,7 @@ def divert_socket(path: str, owner: Credentials | None) -> None:
         with open_path(Path(path).parent) as folder:
             os.mkdir(Path(path).name + _DIVERTED_SUFFIX, 0o700, dir_fd=folder.fd)
 
-    drop_sockets([path], owner)  # left by a move that was killed
+    drop_sockets([path], owner)  # left by a migration that was killed
     call_as(owner, make)
 
 
@@ -85,7 +85,9 @@ def _drop(path: str) -> None:
 
 
 def commit(made: Iterable[CreatedPath]) -> None:
-    """Free replaced shared memory. Other replaced files stay beside the new ones, as after a restore."""
+    """Delete the backups of replaced shared memory files. Other backups stay beside the new files, as after a
+    restore.
+    """
     for one in made:
         if one.aside and one.path.startswith("/dev/shm/"):
             with suppress(OSError), open_path(Path(one.path).parent) as folder:
@@ -93,7 +95,7 @@ def commit(made: Iterable[CreatedPath]) -> None:
 
 
 def undo(made: Sequence[CreatedPath]) -> None:
-    """Remove what is still ours, and put back what it replaced."""
+    """Remove the created paths that nobody has replaced since, and put back what they replaced."""
     for one in sorted(made, reverse=True):  # folders after their content
         with suppress(OSError), open_path(Path(one.path).parent) as folder:
             path = folder.path / Path(one.path).name

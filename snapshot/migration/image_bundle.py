@@ -1,4 +1,6 @@
-"""A skeleton on its way: criu's images, the tree's metadata and the files that it carries."""
+"""The bundle in which a migration sends a skeleton: criu's images, the tree's metadata and the content of its
+copied files.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,9 @@ _MAPPED_BYTES = 1 << 20
 class ImageBundle:
     metadata: dict[str, Any]
     images: Mapping[str, Buffer]
-    """By file name."""
+    """The content of criu's images, by file name."""
     carried: Mapping[str, FileContents]
-    """By stream name."""
+    """The content of the job's files that are sent along, by stream name."""
 
     def to_message(self, kind: BatchKind) -> ControlMessage:
         carried = [[name, file.size, [at for at, _ in file.parts]] for name, file in self.carried.items()]

@@ -1,4 +1,6 @@
-"""A tree that stays where it is, and pauses while others move: if it ran, TCP would back off from them."""
+"""Pausing a tree that stays on its node while others migrate. If it ran, its TCP connections to them would
+back off.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +22,11 @@ from cw_snapshot.snapshot.work_folder import WorkFolder
 
 
 class PausedPeer:
-    """Call the methods in the order they are defined; :meth:`abort` undoes everything before
-    :meth:`dismiss_guard`. The parameters are those of a :class:`..take.NodeTake`."""
+    """Pauses one tree during the migration of others. The parameters are those of a `TreeTake`.
+
+    Call the methods in the order they are defined. :meth:`abort` undoes everything before
+    :meth:`dismiss_guard`.
+    """
 
     def __init__(
         self, tree: Tree, *, name: str, limits: TakeLimits, guard_log: Path = Path(os.devnull)
@@ -56,18 +61,23 @@ class PausedPeer:
             pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
 
     def check(self, ends: Collection[InTransitEnd]) -> None:
-        """:raises ConnectionInTransitError: it waits for one of these ends, which a source leaves behind."""
+        """Raise `ConnectionInTransitError` if the tree waits for one of these TCP endpoints, which a
+        migrating tree leaves behind.
+        """
         refuse_awaited_by(self._tree, ends)
 
     def paused_tree(self) -> PausedTree:
-        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
+        """Return the stopped tree.
+
+        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        """
         self._end_rewinder()
         return PausedTree.of(self._tree, self._limits.stop * self._limits.stop_tries)
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard: the tree stays stopped, whoever dies.
+        """Dismiss the guard, so that the tree stays stopped even if we die.
 
-        :raises GuardActedError: it has resumed the tree already.
+        :raises GuardTookOverError: it has resumed the tree already.
         """
         assert self._guard is not None, "open() comes first"
         dismiss_take_guard(self._guard)

@@ -1,5 +1,8 @@
-"""A stopped tree that waits for the verdict of a move. Nothing active holds it, and any process of its node
-can carry out the verdict from the JSON alone, any number of times."""
+"""A stopped tree that waits for a migration to commit or abort.
+
+No process holds it. Any process of its node can carry out the decision from the JSON alone, any number of
+times.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ _CPUCLOCK_SCHED = 2
 
 
 class TreeDisturbedError(CwError):
-    """Something resumed or killed process {pid} during the pause, so the move was called off.
+    """Something resumed or killed process {pid} during the pause, so the migration was aborted.
 
     Fix: find out what sends signals to the job, then try again.
     """
@@ -40,7 +43,7 @@ class TreeDisturbedError(CwError):
 
 
 class TreeLingersError(CwError):
-    """Process {pid} was killed but has not exited. It will not run again; its sockets stay silenced.
+    """Process {pid} was killed but has not exited. It will not run again; its connections stay locked.
 
     Fix: `ps -eo pid,stat,wchan` shows what it waits for, usually a file system that hangs.
     """
@@ -54,18 +57,19 @@ class PausedProcess(NamedTuple):
     starttime: int
     cpu_ns: int = 0
     stays_stopped: bool = False
-    """Somebody else had stopped it."""
+    """True if somebody else had stopped the process, so it must not be resumed."""
 
     def state(self) -> str:
-        """Its state letter; X once it is gone, even if its pid is reused."""
+        """Return the process's state letter; X once it is gone, even if its pid is reused."""
         with suppress(ProcessGoneError):
             if (stat := procfs.read_stat(self.pid)).starttime == self.starttime:
                 return stat.state
         return "X"
 
     def is_dying(self) -> bool:
-        """Whether it has exited or was killed. SIGKILL stays in the shared pending set until the process is
-        gone (kernel/signal.c, get_signal)."""
+        """Return whether the process has exited or was killed. SIGKILL stays in the shared pending set until
+        the process is gone (kernel/signal.c, get_signal).
+        """
         with suppress(ProcessGoneError):
             killed = int(procfs.status(self.pid)["ShdPnd"], 16) >> (signal.SIGKILL - 1) & 1
             return bool(killed) or self.state() in "ZX"
@@ -79,20 +83,22 @@ class PausedProcess(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PausedTree:
+    """A stopped tree with locked connections, which can be resumed or discarded."""
+
     boot: str
-    """Pids mean nothing after a reboot."""
+    """The machine's boot id, because pids mean nothing after a reboot."""
     init: int
     """Pid of its cw-init; 0 if it has none."""
     init_starttime: int
     processes: tuple[PausedProcess, ...]
-    """Parents first."""
+    """The tree's processes, parents first."""
     table: str = ""
-    """The nftables table that silences its sockets."""
+    """The nftables table that drops the packets of its connections."""
     sockets: tuple[str, ...] = ()
     """Paths that its unix sockets take over when it is unlocked."""
     made: tuple[CreatedPath, ...] = ()
     owner: Credentials | None = None
-    """Who binds the sockets; None for root."""
+    """The user as whom the sockets are bound; None for root."""
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
@@ -150,34 +156,34 @@ class PausedTree:
         return [p.pid for p in self.processes if p.state() != "T" or _cpu_ns(p.pid) != p.cpu_ns]
 
     def intact(self) -> bool:
-        """Whether every process is there and has not run since it was parked."""
+        """Return whether every process still exists and has not run since it was paused."""
         return self._same_boot() and not self._disturbed()
 
     def verified(self) -> PausedTree:
-        """:raises TreeDisturbedError: it is not intact."""
+        """Return this tree, or raise :class:`TreeDisturbedError` if a process has run or died."""
         if pids := self._disturbed():
             raise TreeDisturbedError(pid=pids[0])
         return self
 
     def unlock(self) -> None:
-        """Connect its sockets to the world."""
+        """Move the tree's unix sockets to their real paths, and unlock its connections."""
         file_changes.publish_sockets(self.sockets, self.owner)
         if self.table:
             lock.release(self.table)
 
     def resume(self) -> None:
-        """Let it run, from the leaves up."""
+        """Send SIGCONT to the tree's processes, children first."""
         for process in reversed(self.processes) if self._same_boot() else ():
             if not process.stays_stopped:
                 process.send(signal.SIGCONT)
 
     def commit_files(self) -> None:
-        """Drop what was set aside for a way back."""
+        """Remove the temporary folders and backups that only an abort would have needed."""
         file_changes.drop_sockets(self.sockets, self.owner)
         file_changes.commit(self.made)
 
     def discard(self, limit: timedelta = _EXIT) -> None:
-        """Kill it so that its peers hear nothing, now or later, and put back what it displaced.
+        """Kill the tree without sending its peers a FIN or reset, now or later, and undo its file changes.
 
         :raises TreeLingersError: it has not exited in time; call again later.
         """
@@ -200,8 +206,11 @@ class PausedTree:
         file_changes.undo(self.made)
 
     def undo_file_changes(self) -> bool:
-        """Undo the footprint of a tree that was never handed over. Returns False while its cw-init lives:
-        criu could still bind a socket, and without the diversion would take the source's path."""
+        """Undo the file changes of a target that died before it dismissed its guard.
+
+        Return False, and do nothing, while its cw-init lives: criu could still bind a socket, and without the
+        temporary folder would take the source's path.
+        """
         if self._same_boot() and PausedProcess(self.init, self.init_starttime).state() not in "ZX":
             return False
         file_changes.drop_sockets(self.sockets, self.owner)
@@ -211,15 +220,18 @@ class PausedTree:
 
 
 def _is_off_cpu(pid: int, tid: int) -> bool:
-    """A thread shows T a moment before it leaves the CPU. Reading `syscall` waits for that (lib/syscall.c,
-    task_current_syscall)."""
+    """Return whether a thread is stopped and has left the CPU.
+
+    It shows T a moment earlier; reading its `syscall` file waits for that (lib/syscall.c,
+    task_current_syscall).
+    """
     if procfs.thread_state(pid, tid) not in "TX":
         return False
     return not (procfs.PROC / f"{pid}/task/{tid}/syscall").read_bytes().startswith(b"running")
 
 
 def _cpu_ns(pid: int) -> int:
-    """The CPU time of all threads of a process (clock_getcpuclockid(3)); -1 if it is gone."""
+    """Return the CPU time of all threads of a process (clock_getcpuclockid(3)); -1 if it is gone."""
     try:
         return time.clock_gettime_ns(~pid << 3 | _CPUCLOCK_SCHED)
     except OSError:
@@ -229,7 +241,8 @@ def _cpu_ns(pid: int) -> int:
 def dismiss_take_guard(guard: Guard) -> None:
     """Tell a take's guard to leave the tree alone.
 
-    :raises GuardActedError: too late. A guard says so before it reads its file for the last time.
+    :raises GuardTookOverError: the guard has taken over. It says so before it reads its file for the last
+        time.
     """
     guard.raise_if_took_over()
     guard.record_resumed()

@@ -1,4 +1,6 @@
-"""What a running tree needs of a destination, and whether this node has it. Nothing is changed."""
+"""Describing what a running tree needs of a migration's target, and checking that this node has it. Nothing
+is changed.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE
 
 
 def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
-    """The outline of a tree, from /proc alone.
+    """Return what a tree needs of a target, read from /proc alone.
 
     :param library_bytes: the budget for copies of mapped libraries.
     """
@@ -72,7 +74,7 @@ def _must_exist_on_target(name: str) -> bool:
 
 
 def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
-    """What two copies of a tree can't have at once: exclusive locks, and FIFOs."""
+    """Yield the open files that source and target can't both hold: those with exclusive locks, and FIFOs."""
     for one in facts:
         for d in (d for d in one.descriptors if d.target.startswith("/")):
             with suppress(OSError):
@@ -89,21 +91,23 @@ def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
                     }
 
 
-def check_target(outline: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
-    """Why a tree can't move to this node. The content of its files is compared later, with the pre-copy."""
-    sockets = [{**s, "local": addresses.source_text(s["local"])} for s in outline["sockets"]]
+def check_target(required: Mapping[str, Any], addresses: AddressMap, criu: Criu) -> list[Finding]:
+    """Return the findings that keep a tree from migrating to this node. File contents are compared later,
+    with the pre-copy.
+    """
+    sockets = [{**s, "local": addresses.source_text(s["local"])} for s in required["sockets"]]
     return [
-        *platform_info.check_compatibility(outline["platform"], criu),
+        *platform_info.check_compatibility(required["platform"], criu),
         *bound_ports.findings(sockets),
-        *_check_memory(outline),
-        *RestoredTuning(outline).findings,
-        *_check_files(outline),
+        *_check_memory(required),
+        *RestoredTuning(required).findings,
+        *_check_files(required),
     ]
 
 
-def _check_memory(outline: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
-    if tight.headroom < (needed := outline["bytes"] + 2 * outline["image_bytes"]):
+    if tight.headroom < (needed := required["bytes"] + 2 * required["image_bytes"]):
         what = "the tree does not fit into the destination's memory"
         yield Finding(
             "no-room",
@@ -112,14 +116,14 @@ def _check_memory(outline: Mapping[str, Any]) -> Iterator[Finding]:
             f"{tight}; {needed >> 20} MiB needed",
             "free memory there, or choose another node",
         )
-    needs = headroom.TakeOverhead(outline["processes"], 0, 0, outline["image_bytes"])
+    needs = headroom.TakeOverhead(required["processes"], 0, 0, required["image_bytes"])
     yield from headroom.check_image_space(
         needs, headroom.free_bytes(PARENT), procfs.meminfo()["MemAvailable"]
     )
 
 
-def _check_files(outline: Mapping[str, Any]) -> Iterator[Finding]:
-    for path in outline["mapped"]:
+def _check_files(required: Mapping[str, Any]) -> Iterator[Finding]:
+    for path in required["mapped"]:
         try:
             Path(path).stat()
         except OSError as error:
@@ -131,14 +135,14 @@ def _check_files(outline: Mapping[str, Any]) -> Iterator[Finding]:
                 f"{path}: {error.strerror}",
                 "install or mount it there",
             )
-    for held in outline["held"]:
+    for held in required["held"]:
         with suppress(OSError):
-            if not may_be_shared(outline["boot"], held["dev"], held["ino"], Path(held["path"]).stat()):
+            if not may_be_shared(required["boot"], held["dev"], held["ino"], Path(held["path"]).stat()):
                 continue
             evidence = f"{held['by']} -> {held['path']}"
             if held["locked"]:
                 what = "the job has locked a file that both nodes share; the destination can't lock it too"
                 yield Finding("file-lock", Severity.REFUSAL, what, evidence, _INSTEAD)
-            elif outline["boot"] == procfs.boot_id():
+            elif required["boot"] == procfs.boot_id():
                 what = "both nodes share a kernel and a FIFO of the job, whose content would be doubled"
                 yield Finding("shared-fifo", Severity.REFUSAL, what, evidence, _INSTEAD)

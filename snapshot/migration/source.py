@@ -1,4 +1,6 @@
-"""The source's part of a move (docs/internals/migrating-a-tree.md)."""
+"""The source's side of a live migration: pre-copying, pausing and sending a tree
+(docs/internals/migrating-a-tree.md).
+"""
 
 from __future__ import annotations
 
@@ -43,8 +45,8 @@ _T = TypeVar("_T")
 class CopyLostError(CwError):
     """The job's memory could not be copied: {why}. The job keeps running where it was.
 
-    Fix: try again. While a tree moves, its node needs room for a second copy of the memory that it rewrites;
-    `take --stop` and `restore --nodes` need none.
+    Fix: try again. During a migration, the source node needs room for a second copy of the memory that it
+    rewrites; `take --stop` and `restore --nodes` need none.
     """
 
     code = "copy-lost"
@@ -52,8 +54,8 @@ class CopyLostError(CwError):
 
 
 class MappingMissedError(CwError):
-    """A mapping of the job changed just before the pause, in a way that a copy can't follow. The job keeps
-    running where it was.
+    """A memory mapping of the job changed just before the pause, in a way that a migration can't follow. The
+    job keeps running where it was.
 
     Fix: use `take --stop` and `restore --nodes`.
     """
@@ -63,8 +65,8 @@ class MappingMissedError(CwError):
 
 
 class SendingTooSlowError(CwError):
-    """What the job had changed did not reach the destination within {seconds:.1f} s of pause; the job keeps
-    running where it was.
+    """The memory that the job had changed did not reach the target node within {seconds:.1f} s of pause; the
+    job keeps running where it was.
 
     Fix: check the link between the nodes, or raise `--max-pause`.
     """
@@ -74,14 +76,17 @@ class SendingTooSlowError(CwError):
 
 
 class MigrationSource:
-    """One tree that leaves this node. Call the methods in the order they are defined; :meth:`abort` undoes
-    everything before :meth:`dismiss_guard`. The parameters are those of a :class:`..take.NodeTake`."""
+    """Sends one tree from this node to a migration's target. The parameters are those of a `TreeTake`.
 
-    _carrier: PageSender
+    Call the methods in the order they are defined. :meth:`abort` undoes everything before
+    :meth:`dismiss_guard`.
+    """
+
+    _sender: PageSender
     _layouts: Future[dict[int, AddressSpace]]
     _changes: Future[CopyRound]
     _flow: Future[None]
-    _parked: PausedTree
+    _paused: PausedTree
 
     def __init__(
         self,
@@ -134,26 +139,26 @@ class MigrationSource:
         return trees.find(self._last.tree.root.pid)
 
     def preflight(self, job: TreeSize) -> list[Finding]:
-        """Findings about the tree; nothing is changed."""
-        what = "the job uses GPUs, and only CPU jobs can move while they run"
+        """Inspect the tree and return the findings about it. Nothing is changed."""
+        what = "the job uses GPUs, and only CPU jobs can migrate while they run"
         fix = "use `take --gpu --stop`, then `restore --nodes`"
         found = [*self._first.preflight(job), *ShadowBudget(self._first.tree, job, 0).migration_findings()]
         return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
 
     def requirements(self) -> dict[str, Any]:
-        """What the tree needs of a destination, as JSON."""
+        """Return what the tree needs of a target node, as JSON."""
         return requirements.describe_tree(self._tree_now(), self._criu, self._library_bytes)
 
     def sample_changes(self, window: timedelta) -> int:
-        """Estimate the bytes that change in this time, without stopping the job."""
+        """Estimate how many bytes of memory change within `window`, without stopping the job."""
         return dirty_pages.estimate_dirty_bytes(self._tree_now(), window)
 
-    def pre_copy(self, carrier: PageSender, progress: Callable[[int, int], None] = lambda *_: None) -> None:
-        """Pause the tree as a take does, then send all its memory while it runs.
+    def pre_copy(self, sender: PageSender, progress: Callable[[int, int], None] = lambda *_: None) -> None:
+        """Pause the tree briefly to make shadows, as a take does, then send all its memory while it runs.
 
-        :param progress: called from the carrier's threads with the bytes done and their total.
+        :param progress: called from the sender's threads with the bytes done and their total.
         """
-        self._carrier, first = carrier, self._first
+        self._sender, first = sender, self._first
         first.tree = self._tree_now()
         for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
             phase()
@@ -166,7 +171,7 @@ class MigrationSource:
             self._send_message(self._baseline.shares_message(found, BatchKind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
-        """The bytes of pages that a pause would have to send now."""
+        """Return the bytes of pages that a pause would have to send now."""
         found, tree = CopyRound(), self._tree_now()
         for member in tree.living:
             with self._translating_errors(), suppress(ProcessGoneError):
@@ -174,7 +179,7 @@ class MigrationSource:
         return found.bytes
 
     def open(self) -> None:
-        """Start the last criu, and do everything slow while the job still runs."""
+        """Start the criu of the final dump, and do everything slow while the job still runs."""
         lock.preload()
         self._last.tree = self._tree_now()
         self._last.open()
@@ -183,44 +188,47 @@ class MigrationSource:
         self._last.stop()
 
     def skeleton(self) -> list[dict[str, Any]]:
-        """Dump the tree and send its skeleton. Changed pages flow meanwhile, and afterwards.
+        """Dump the tree and send its skeleton. Changed pages are sent in the background.
 
-        :returns: its sockets as they are on the wire.
+        :returns: the tree's sockets, with the addresses that their packets really have.
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
             self._flow = _in_background(partial(self._finish_sending, self._flow))
-            cargo, sockets = self._last.image_bundle(self._await(self._layouts), self._first)
+            bundle, sockets = self._last.image_bundle(self._await(self._layouts), self._first)
             if not self._baseline.covers(self._last.tree):
-                self._await(self._changes)  # the destination needs the new processes' shares first
+                self._await(self._changes)  # the target needs the new processes' shares first
             self._await(
-                _in_background(partial(self._send_message, cargo.to_message(BatchKind.LAST_SKELETON)))
+                _in_background(partial(self._send_message, bundle.to_message(BatchKind.LAST_SKELETON)))
             )
         return sockets
 
     def drain(self) -> None:
-        """Wait until the destination has every page, and let criu finish."""
+        """Wait until the target has every page, and let criu finish."""
         with self._translating_errors():
             self._await(self._flow)
-        self._parked = self._last.detach_paused()
+        self._paused = self._last.detach_paused()
 
     def paused_tree(self) -> PausedTree:
-        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
-        return self._parked.verified()
+        """Return the dumped, stopped tree.
+
+        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        """
+        return self._paused.verified()
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard: the tree stays parked, whoever dies.
+        """Dismiss the guard, so that the tree stays paused even if we die.
 
-        :raises GuardActedError: it has resumed the tree already.
+        :raises GuardTookOverError: it has resumed the tree already.
         """
         self._last.dismiss_guard()
 
     def end(self) -> None:
-        """Remove shadows and work files. Tree and table stay as they are."""
+        """Remove the shadows and work files. The tree and its nftables table stay as they are."""
         self._close(self._last.end, self._first.end)
 
     def abort(self) -> None:
-        """The tree runs on here, and nothing of the move remains."""
+        """Resume the tree here, and remove everything that the migration has made."""
         self._close(self._last.abort, self._first.abort)
 
     def _close(self, last: Callable[[], None], first: Callable[[], None]) -> None:
@@ -255,7 +263,7 @@ class MigrationSource:
     def _send_message(self, message: ControlMessage) -> None:
         if self._over:
             raise CancelledError
-        self._carrier.send(message.batches(), urgent=True)
+        self._sender.send(message.batches(), urgent=True)
 
     def _send_pages(
         self, sets: Sequence[PageSet], stat: str, progress: Callable[[int, int], None] = lambda *_: None
@@ -272,7 +280,7 @@ class MigrationSource:
                 progress(done, total)
 
         if total:
-            self._carrier.send(parcel for pages in sets for parcel in pages.batches(count))
+            self._sender.send(batch for pages in sets for batch in pages.batches(count))
 
     def _await(self, work: Future[_T]) -> _T:
         try:
@@ -284,7 +292,7 @@ class MigrationSource:
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
-        """Translate the errors of a take, which speak of a lost snapshot."""
+        """Turn a take's errors, which speak of a lost snapshot, into those of a migration."""
         try:
             yield
         except MappingChangedError as error:
@@ -298,7 +306,7 @@ class MigrationSource:
 
 
 def _in_background(work: Callable[[], _T]) -> Future[_T]:
-    """Run in a thread that nobody has to wait for: a dead link must not keep the job stopped."""
+    """Run `work` in a daemon thread, because a dead network link must not keep the job stopped."""
     future: Future[_T] = Future()
 
     def run() -> None:

@@ -1,4 +1,6 @@
-"""The destination's part of a move (docs/internals/migrating-a-tree.md)."""
+"""The target's side of a live migration: receiving a tree and restoring it
+(docs/internals/migrating-a-tree.md).
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ from cw_snapshot.snapshot.timing import RestoreLimits
 
 
 class TargetStoppedWaitingError(CwError):
-    """The destination stopped waiting for the tree: {why}.
+    """The migration's target node stopped waiting for the job's data: {why}.
 
     Fix: check the link between the nodes and the logs of their agents, then try again.
     """
@@ -54,15 +56,17 @@ class TargetStoppedWaitingError(CwError):
 
 
 class _TargetRestore(TreeRestore):
-    """A restore that leaves alone what the source needs, and knows what it made."""
+    """A restore that does not touch files which the source still needs, and records the files that it
+    creates.
+    """
 
     sockets: tuple[str, ...] = ()
     made: tuple[CreatedPath, ...] = ()
 
-    def load(self, cargo: ImageBundle, files: TargetFiles, *, running: bool) -> None:
-        """Store a skeleton and decide about its files, instead of :meth:`plan`."""
-        cargo.write_images(self.images)
-        files.carried |= cargo.carried
+    def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool) -> None:
+        """Write the images of a bundle and decide about its files. It replaces :meth:`plan`."""
+        bundle.write_images(self.images)
+        files.carried |= bundle.carried
         decisions = files.decide(self._files.records, self._metadata, running=running)
         raise_if_refused(self._files.complete_decisions(decisions, only_changes=not running))
         new = [d.record for d in self._files.decisions if d.creates and not d.record.is_own_binary]
@@ -77,10 +81,10 @@ class _TargetRestore(TreeRestore):
             ]
             if lacking:
                 raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
-            self._old.write_copies(self._files.decisions, files.write_file, self.images)  # ahead of the pause
+            self._old.write_copies(self._files.decisions, files.write_file, self.images)  # before the pause
 
     def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
-        """:meth:`prepare`, with a way back."""
+        """Run :meth:`prepare`, and pass `record` what is needed to undo its file changes."""
         coming = [
             CreatedPath(
                 d.record.path,
@@ -109,8 +113,8 @@ class _TargetRestore(TreeRestore):
     def detach_paused(self) -> PausedTree:
         tree = self.detach()
         stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
-        parked = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
-        return replace(parked, sockets=self.sockets, made=self.made, owner=self._access.who)
+        paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
+        return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who)
 
     def abort(self) -> None:
         super().abort()
@@ -119,13 +123,13 @@ class _TargetRestore(TreeRestore):
 
 
 class MigrationTarget:
-    """One tree that comes to this node. The parameters are those of a :class:`..restore.NodeRestore`.
+    """Receives and restores one tree that migrates to this node. The parameters are those of a `TreeRestore`.
 
     Any thread may call :meth:`receive` and :meth:`fail`. One thread calls the other methods in the order they
     are defined; :meth:`abort` undoes everything before :meth:`dismiss_guard`.
     """
 
-    _parked: PausedTree
+    _paused: PausedTree
 
     def __init__(
         self,
@@ -169,17 +173,17 @@ class MigrationTarget:
         self._messages: dict[BatchKind, ControlMessage] = {}
         self._error: BaseException | None = None
         self.metadata: Mapping[str, Any] = {}
-        """Of the latest skeleton, as in a snapshot."""
+        """The tree's metadata from the latest dump, in the same form as in a snapshot."""
         self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
 
     @property
     def launched(self) -> LaunchedTree | None:
-        """The tree's cw-init, from :meth:`pre_copy` on."""
+        """The tree's cw-init; None before :meth:`pre_copy`."""
         return self._restore.launched if self._restore else None
 
     @property
     def root(self) -> int:
-        """The root's pid in the tree's namespace, from :meth:`pre_copy` on."""
+        """The root's pid in the tree's namespace, known after :meth:`pre_copy`."""
         return int(self.metadata["root"])
 
     @property
@@ -191,11 +195,13 @@ class MigrationTarget:
     def notes(self) -> list[str]:
         return self._restore.notes if self._restore else []
 
-    def receive(self, parcel: memoryview) -> None:
-        """Take one parcel, which need not outlive the call. Pages wait for :meth:`pre_copy`."""
+    def receive(self, batch: memoryview) -> None:
+        """Process one batch, whose buffer may be reused afterwards. A batch of pages blocks until
+        :meth:`pre_copy` has started criu.
+        """
         with self._recording_failure():
             self._raise_if_failed()
-            content = self._unpacker.unpack(parcel)
+            content = self._unpacker.unpack(batch)
             if isinstance(content, PageBatch):
                 with self._stage() as staging:
                     if content.pieces:
@@ -211,19 +217,21 @@ class MigrationTarget:
                     self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
-        """Make whatever waits for the source, now or later, raise this error."""
+        """Make every wait for the source, now or later, raise `error`."""
         with self._changed:
             self._error = self._error or error
             self._changed.notify_all()
 
     def pre_copy(self) -> None:
-        """Check the tree's files, start criu, and wait for the pre-copy, or for :meth:`fail`."""
+        """Check the tree's files, start criu, and wait until the pre-copy has arrived or :meth:`fail` is
+        called.
+        """
         with self._recording_failure():
-            cargo = ImageBundle.from_message(self._await(BatchKind.FIRST_SKELETON, None))
-            self.metadata = cargo.metadata
-            restore = self._restore = self._begin(cargo.metadata)
+            bundle = ImageBundle.from_message(self._await(BatchKind.FIRST_SKELETON, None))
+            self.metadata = bundle.metadata
+            restore = self._restore = self._begin(bundle.metadata)
             restore.image_sinks({})
-            restore.load(cargo, self._files, running=True)
+            restore.load(bundle, self._files, running=True)
             staging = restore.start()
             with self._changed:
                 self._staging = staging
@@ -231,61 +239,65 @@ class MigrationTarget:
             self._await(BatchKind.FIRST_SHARES, None)
 
     def open(self) -> None:
-        """Get ready for the pause."""
+        """Load what the pause will need, while the job still runs."""
         self._raise_if_failed()
         lock.preload()
 
     def rebuild(self, record: Callable[[PausedTree], None] = lambda _: None) -> None:
-        """Restore the last skeleton and complete its memory. The tree stays stopped and silent.
+        """Restore the final skeleton and complete its memory. The tree stays stopped, and its connections
+        locked.
 
         :param record: stores what needs :meth:`PausedTree.undo_file_changes` if we die: the guard removes no
             files.
         """
         restore, staging = self._restore, self._staging
-        assert restore is not None and staging is not None, "ahead() comes first"
+        assert restore is not None and staging is not None, "pre_copy() comes first"
         with self._recording_failure():
-            cargo = ImageBundle.from_message(self._await(BatchKind.LAST_SKELETON, self._limits.skeleton))
-            self.metadata = cargo.metadata
-            restore.discard_images(cargo.metadata)
-            restore.load(cargo, self._files, running=False)
+            bundle = ImageBundle.from_message(self._await(BatchKind.LAST_SKELETON, self._limits.skeleton))
+            self.metadata = bundle.metadata
+            restore.discard_images(bundle.metadata)
+            restore.load(bundle, self._files, running=False)
             restore.prepare_reversibly(self._files, record)
             restore.skeleton()
             runs = self._await(BatchKind.RUNS, None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
-            self._parked = restore.detach_paused()
+            self._paused = restore.detach_paused()
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
-        """As :meth:`TreeRestore.reset`."""
-        assert self._restore is not None, "ahead() comes first"
+        """Reset the restored connections that have these local and remote ports."""
+        assert self._restore is not None, "pre_copy() comes first"
         self._restore.reset(connections)
 
     def paused_tree(self) -> PausedTree:
-        """:raises TreeDisturbedError: somebody has resumed or killed a process."""
-        return self._parked.verified()
+        """Return the restored, stopped tree.
+
+        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        """
+        return self._paused.verified()
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard: the tree stays parked, whoever dies.
+        """Dismiss the guard, so that the tree stays paused even if we die.
 
-        :raises GuardActedError: it has removed the tree already.
+        :raises GuardTookOverError: it has removed the tree already.
         """
-        assert self._restore is not None, "ahead() comes first"
+        assert self._restore is not None, "pre_copy() comes first"
         self._restore.dismiss_guard()
 
     def end(self) -> None:
-        """Remove the work files. Tree and table stay as they are."""
+        """Remove the work files. The tree and its nftables table stay as they are."""
         self._stop_receiving()
         if self._restore is not None:
             self._restore.end()
 
     def abort(self) -> None:
-        """Remove all that has arrived."""
+        """Remove the restored tree and everything that was received."""
         self._stop_receiving()
         if self._restore is not None:
             self._restore.abort()
 
     def _stop_receiving(self) -> None:
-        self.fail(TargetStoppedWaitingError(why="the move is over"))
+        self.fail(TargetStoppedWaitingError(why="the migration is over"))
         with self._changed:
             self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
 

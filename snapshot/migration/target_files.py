@@ -1,7 +1,7 @@
-"""Deciding about the files of an arriving tree, whose source still lives and may share them.
+"""Deciding about a migrating tree's files on the target, while the source still runs and may share them.
 
 The rules are those of a restore, with two changes. A file that may be the source's own is never changed. And
-content is hashed only ahead of the pause.
+content is hashed only before the pause.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
 
 
 class FilesNotThereError(CwError):
-    """{count} file(s) of the job are missing or different on the destination; the job keeps running where it
+    """{count} file(s) of the job are missing or different on the target node; the job keeps running where it
     was.
 
-    Fix: copy what the job only reads to the destination, with its times (`rsync -a`). Keep what it writes on
-    a file system that both nodes share.
+    Fix: copy the files that the job only reads to the target, with their times (`rsync -a`). Keep those that
+    it writes on a file system that both nodes share.
     """
 
     code = "files-not-there"
@@ -37,8 +37,9 @@ class FilesNotThereError(CwError):
 
 
 def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
-    """Whether a file here may be the one that the source knows by its boot id, device and inode. A shared
-    file system has another device number on each node."""
+    """Return whether a file here may be the one that the source knows by its boot id, device and inode. A
+    shared file system has another device number on each node.
+    """
     if here.st_ino != ino:
         return False
     return here.st_dev == dev if boot == procfs.boot_id() else here.st_dev not in tmpfs_devices(os.getpid())
@@ -53,7 +54,10 @@ def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
 
 
 class TargetFiles:
-    """:param own_log: path of the job's log on this node."""
+    """Compares a migrating tree's files with those on this node, and writes the ones that were sent along.
+
+    :param own_log: the path of the job's log on this node.
+    """
 
     def __init__(self, own_log: str) -> None:
         self._own_log = own_log
@@ -137,7 +141,7 @@ class TargetFiles:
         return decision
 
     def write_file(self, record: FileRecord, fd: int) -> None:
-        """Write a carried file."""
+        """Write the content that the source has sent for a file to `fd`."""
         os.ftruncate(fd, record.size)
         write_pieces(fd, self.carried[record.carried].parts)
 

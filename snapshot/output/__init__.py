@@ -1,1 +1,3 @@
-"""The log that `run` gives a job, which cw-init copies from a pipe (docs/guides/snapshots.md)."""
+"""The log of a job that `run` has started. The job writes to a pipe, and its cw-init copies that to the log
+file.
+"""

@@ -1,4 +1,4 @@
-"""How the disk of the state directory is shared between logs and records."""
+"""Reserving room for job records on the state directory's disk, so that logs can't fill it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 RESERVE = 256 << 20
-"""Free bytes that are for records alone; on a small disk, one of :data:`RESERVE_PARTS`."""
+"""The free bytes that logs must leave. A small disk reserves at most one of :data:`RESERVE_PARTS` parts."""
 RESERVE_PARTS = 4
 LARGE_LOGS = "large-logs"
 """Folder beside `jobs`, by which each cw-init finds its owner's other logs."""
@@ -17,7 +17,7 @@ def reserve(disk: os.statvfs_result) -> int:
 
 
 def init_options(log: Path, status: Path) -> list[str]:
-    """For cw-init. Both paths are absolute and free of links."""
+    """Return the options that tell cw-init the reserve. Both paths are absolute and free of links."""
     options = [f"--reserve={reserve(os.statvfs(log.parent))}"]
     if status.match("jobs/*/*/*"):
         options.append(f"--large-logs={status.parents[3] / LARGE_LOGS}")

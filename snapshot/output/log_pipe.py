@@ -1,4 +1,6 @@
-"""A running job writes to a pipe, and its snapshots say that it appends to the log itself.
+"""Swapping a job's log pipe for the log file in criu's images, and back.
+
+A running job writes to a pipe, but its snapshots say that it appends to the log itself.
 
 That is what older versions stored, so one restore serves all snapshots, and plain criu or an older version
 restores ours.
@@ -18,8 +20,6 @@ from cw_snapshot.snapshot.files.records import FileRecord, absolute, with_stat
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-_REG = 1
-"""criu/images/fdinfo.proto, fd_types."""
 _INHERITED = "/proc/cw-log"
 _OPTION = b"--stdout="
 
@@ -30,14 +30,17 @@ class LogPipe:
 
     init: int
     pipe: str
-    """Its link text."""
+    """The pipe's link text in /proc, such as `pipe:[123]`."""
     path: str
     file: os.stat_result
 
 
 def of_root(pid: int) -> LogPipe | None:
-    """Of the tree with this root, if its parent is a cw-init that copies its output
-    (criu_cow_c/init/init_log.h). Anybody can take that name, so it must be root's, and outside containers."""
+    """Return the log pipe of the tree with this root; None unless its parent is a cw-init that copies its
+    output (criu_cow_c/init_log.h).
+
+    Any process can be named cw-init, so it must also run as root and outside containers.
+    """
     with suppress(procfs.ProcessGoneError, OSError):
         init = procfs.read_stat(pid).ppid
         base = procfs.PROC / str(init)
@@ -52,7 +55,9 @@ def of_root(pid: int) -> LogPipe | None:
 
 
 def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
-    """After a dump: put the log in place of its pipe in the images. Returns the records of those entries."""
+    """After a dump, replace the log pipe with the log file in the images. Return the records of the replaced
+    entries.
+    """
     entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), {}
     for entry in entries:
         if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
@@ -61,22 +66,20 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
                 flags = flags & ~images.O_ACCMODE | os.O_WRONLY
             size, mode = log.file.st_size, log.file.st_mode
             reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
-            entry.CopyFrom(type(entry)(type=_REG, id=entry.id, reg={**reg, "size": size, "mode": mode}))
+            entry.CopyFrom(
+                type(entry)(type=images.FD_REG, id=entry.id, reg={**reg, "size": size, "mode": mode})
+            )
             found[entry.id] = with_stat(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
     if found:
         images.store(folder / "files.img", entries)
-        for table in folder.glob("fdinfo-*.img"):
-            descriptors = images.load(table, "fdinfo", "fdinfo_entry")
-            for descriptor in descriptors:
-                if descriptor.id in found:
-                    descriptor.type = _REG
-            images.store(table, descriptors)
+        images.set_descriptor_type(folder, found, images.FD_REG)
     return list(found.values())
 
 
 def to_pipe(folder: Path, log: Path) -> dict[str, int]:
-    """Before a restore: let what only writes to `log` inherit cw-init's pipe. Returns its stream by criu's
-    key."""
+    """Before a restore, edit the images so that write-only descriptors of `log` inherit cw-init's pipe.
+    Return the stream number for criu's `inherit_fd` key.
+    """
     names = {str(log), os.path.realpath(log)}
     entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), False
     deleted = images.remapped(folder)
@@ -91,7 +94,7 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
 
 
 def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
-    """Whether an epoll set watches one of these files. The kernel allows that only for the pipe."""
+    """Return whether an epoll set watches one of these files. The kernel allows that only for the pipe."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     files = {e.id for e in entries if stat.S_ISREG(e.reg.mode) and absolute(e.reg.name) in logs}
     sets = {e.id: {target.tfd for target in e.epfd.tfd} for e in entries if e.HasField("epfd")}
@@ -104,7 +107,7 @@ def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
 
 
 def give_to_owner(log: Path, owner: int) -> None:
-    """A log that the restorer's cw-init has just made is root's. It must count as its owner's."""
+    """Give a new, empty log to the job's owner. A restore's cw-init creates it as root."""
     with suppress(OSError), open_path(log) as file:
         if (file.stat.st_uid, file.stat.st_size) == (0, 0) and file.path.is_file():
             os.chown(file.path, owner, -1)

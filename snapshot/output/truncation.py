@@ -1,6 +1,8 @@
-"""Offsets in a full log, whose end cw-init keeps replacing (criu_cow_c/init/init_log.c).
+"""Reading a log that has reached its size limit, from which cw-init keeps dropping output
+(criu_cow_c/init_log.c).
 
-A reader's offset counts the dropped bytes too, so that it means the same after the next cut.
+A reader's offset counts the dropped bytes too, so that it stays valid after the next truncation. A position
+is a place in the file as it is now.
 """
 
 from __future__ import annotations
@@ -11,17 +13,19 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class LogTruncation:
-    """Where a log was cut last."""
+    """Where output was last dropped from a log."""
 
     at: int = -1
-    """Position of the notice; -1 if there is none."""
+    """The position of the notice that says output was dropped; -1 if there is none."""
     rest: int = -1
-    """Position of what follows it."""
+    """The position of the output that follows the notice."""
     shift: int = 0
-    """Offset minus position, behind the notice."""
+    """Offset minus position, for everything after the notice."""
 
     def position(self, offset: int, size: int) -> int:
-        """Where a reader goes on in a file of this size. One who has missed output gets the notice."""
+        """Return where a reader at `offset` continues in a file of `size` bytes. One who has missed output
+        gets the notice.
+        """
         if not 0 <= self.at <= size:  # whole, truncated, or begun again on another node
             return offset if offset <= size else 0
         if offset <= self.at:

@@ -1,4 +1,4 @@
-"""The refusal of a restore."""
+"""The error by which a restore is refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 class RestoreRefusedError(CwError):
     """The snapshot can't be restored on this machine; nothing was started.
 
-    Fix: see each finding.
+    Fix: follow the fix that is given with each reason.
     """
 
     code = "restore-refused"
@@ -19,6 +19,6 @@ class RestoreRefusedError(CwError):
 
 
 def raise_if_refused(findings: Sequence[Finding]) -> None:
-    """:raises RestoreRefusedError: one of them is a refusal."""
+    """Raise :class:`RestoreRefusedError` if one of the findings is a refusal."""
     if bad := refusals(findings):
         raise RestoreRefusedError(evidence=[str(f) for f in merge_similar(bad)])

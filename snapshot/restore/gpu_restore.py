@@ -1,8 +1,8 @@
 """Restoring one tree whose processes used GPUs: a normal restore, then GPU memory goes back to the GPUs.
 
 The threads are held from before the SIGCONT until :meth:`GpuTreeRestore.release`, which is called once all
-trees have their memory back: ranks that ran while another can't would be half a job. The GPUs may be
-different ones of the same model.
+trees have their memory back: no rank should run if another one can't. The GPUs may be different ones of the
+same model.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _THREADS = timedelta(seconds=10)
 
 
 class GpuNotRestoredError(CwError):
-    """The job's GPU memory could not be restored to the GPUs; the half-made tree was removed.
+    """The job's GPU memory could not be restored to the GPUs; the partly restored tree was removed.
 
     Fix: see the driver's answers; docs/guides/gpu.md says what it needs.
     """
@@ -70,7 +70,7 @@ class RdmaDevicesDifferError(RestoreRefusedError):
 
 
 class GpuDriverTooOldError(RestoreRefusedError):
-    """The driver of this machine can't restore the job's memory to {gpus}; nothing was started.
+    """The GPU driver of this machine can't restore the job's memory to {gpus}; nothing was started.
 
     Fix: {fix}.
     """
@@ -79,7 +79,9 @@ class GpuDriverTooOldError(RestoreRefusedError):
 
 
 def check_driver_version(*, other_gpus: bool) -> None:
-    """:raises GpuDriverTooOldError: the driver lacks the needed feature."""
+    """Raise :class:`GpuDriverTooOldError` unless the driver can restore to the same GPUs or, with
+    `other_gpus`, to others.
+    """
     needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
     why, fix = CudaBackend.missing_support(needs)
     if why:
@@ -87,7 +89,7 @@ def check_driver_version(*, other_gpus: bool) -> None:
 
 
 def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict[str, str]:
-    """Which GPU replaces which, by UUID; empty if all stay.
+    """Return the new GPU's UUID for each old one; empty if the job gets the same GPUs.
 
     :param now: the GPUs that the restored job may open.
     :raises GpusDifferError: they are too few, or lack memory.
@@ -112,7 +114,9 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
 
 
 def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
-    """:raises RdmaDevicesDifferError: the ranks would find that out only at the end of the restore."""
+    """Raise :class:`RdmaDevicesDifferError` if a needed device is missing. The ranks would notice only at the
+    end of the restore.
+    """
     if needed and (here := rdma.available(root)) is not None and not set(needed) <= set(here):
         evidence = [f"at the take: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
         raise RdmaDevicesDifferError(evidence=evidence)
@@ -127,14 +131,14 @@ class GpuTreeRestore(TreeRestore):
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[FileDecision]]:
-        now = gpu_access.may_open([roots.pid_inside(self._landing.root)], CudaBackend.inventory())
+        now = gpu_access.may_open([roots.pid_inside(self._target.root)], CudaBackend.inventory())
         self._pairs = _replacements(self._metadata, now)
         check_driver_version(other_gpus=bool(self._pairs))
-        _check_rdma_devices(self._metadata.get("rdma_devices", ()), self._landing.root)
+        _check_rdma_devices(self._metadata.get("rdma_devices", ()), self._target.root)
         findings, decisions = super().plan(policy, redirect_to)
         if self._pairs:
-            told = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items() if old != new)
-            findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", told))
+            evidence = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items() if old != new)
+            findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))
         return findings, decisions
 
     def _resume(self, restored: tree.Tree) -> None:
@@ -155,7 +159,10 @@ class GpuTreeRestore(TreeRestore):
             raise GpuNotRestoredError(evidence=error.evidence) from error
 
     def release(self) -> None:
-        """:raises GpuNotRestoredError: the release failed; some threads may have run."""
+        """Let the job's threads and GPU calls continue.
+
+        :raises GpuNotRestoredError: that failed; some threads may have run.
+        """
         try:
             self._gpu.unlock(GPU_UNLOCK_LIMIT)
         except (GpuLostError, GpuProcessStoppedError) as error:
@@ -175,5 +182,5 @@ def _host_thread(pid: int, thread: int) -> int:
 
 
 def restore_class(metadata: Mapping[str, Any]) -> type[TreeRestore]:
-    """Choose the restorer for this tree."""
+    """Return the class that restores a tree with this metadata."""
     return GpuTreeRestore if "gpu" in metadata else TreeRestore

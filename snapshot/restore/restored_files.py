@@ -32,11 +32,11 @@ from cw_snapshot.snapshot.unix import datagram_peers
 
 
 class RestoredFiles:
-    """Call the methods in the order they are defined.
+    """Plans and makes the file changes of one tree's restore. Call the methods in the order they are defined.
 
     :param access: the job's owner, and the root folder that the job will have.
-    :param builds: the registry of standby folders, as for :meth:`.files.builds.Builds.offer`.
-    :param old: the copies of libraries, which a move keeps from one skeleton to the next.
+    :param builds: the registry of standby folders, which hold builds of our libraries.
+    :param old: the copies of libraries, which a migration keeps from its pre-copy to its final dump.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class RestoredFiles:
         """Warnings from :meth:`plan`."""
 
     def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[FileDecision]:
-        """Decide about every file and place, or raise `FilesDifferError`. Nothing is changed."""
+        """Decide what to do about every file and folder, or raise `FilesDifferError`. Nothing is changed."""
         self._redirect_to = redirect_to
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
             self._changes = RestoredChanges(self._metadata, self._root, policy)
@@ -91,7 +91,7 @@ class RestoredFiles:
     def complete_decisions(
         self, found: Sequence[FileDecision], *, only_changes: bool = False
     ) -> list[FileDecision]:
-        """Complete the decisions about files with those about libraries, places and the owner's rights.
+        """Add the decisions about libraries, folders and the owner's rights to those about files.
 
         :param only_changes: leave the rights to unchanged files to :meth:`check_paths`.
         """
@@ -110,16 +110,18 @@ class RestoredFiles:
         return [d.record for d in self.decisions if d.creates and not d.record.is_own_binary]
 
     def lock_conflicts(self, held: Iterable[held_locks.JobFileLock]) -> list[Finding]:
-        """Refusals about the job's locks that others have. Nobody has one on a copy in another folder."""
+        """Return a refusal for each file lock of the job that another process holds. Files that are restored
+        as copies can't conflict.
+        """
         copied = {
             d.record.path for d in self.decisions if d.act in (FileAction.REDIRECT, FileAction.OLD_COPY)
         }
         return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
 
     def prepare(
-        self, images: Path, pour: WriteStoredFile, *, tag: str, tree: int, own: Path, notes: list[str]
+        self, images: Path, write_file: WriteStoredFile, *, tag: str, tree: int, own: Path, notes: list[str]
     ) -> None:
-        """Carry out the plan and adapt the images to it; see :func:`.files.restore.apply`.
+        """Make the planned file changes, and adapt the images to them.
 
         :param tree: its number in the job.
         """
@@ -131,7 +133,7 @@ class RestoredFiles:
 
         def from_store(record: FileRecord, target: int) -> None:
             with as_ourselves():
-                pour(record, target)
+                write_file(record, target)
 
         def change(*, theirs: bool) -> dict[int, ImageEdit]:
             files, places = (
@@ -147,9 +149,9 @@ class RestoredFiles:
             to = self._redirect_to
             return apply(files, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root)
 
-        edits = self._libraries.supply(pour) if self._libraries else {}
+        edits = self._libraries.supply(write_file) if self._libraries else {}
         if self._changes:
-            self._changes.write(pour, tag, notes)
+            self._changes.write(write_file, tag, notes)
             self.records = [self._changes.as_written(record) for record in self.records]
         projected_volumes.rename(images, self._moved)
         ghosts.make_names_unique(images, tree)
@@ -158,7 +160,7 @@ class RestoredFiles:
         self._ghosts = ghosts.temporary_names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
         edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
-        self._old.write_copies(self.decisions, pour, images)
+        self._old.write_copies(self.decisions, write_file, images)
         notes += repairs.before_restore(images, root)
         self._stand_ins = watches.substitutes(images, root)
         missing_paths.clear_modes(images)
@@ -167,13 +169,15 @@ class RestoredFiles:
             missing_paths.resolve_socket_names(images, root)
 
     def check_paths(self, images: Path) -> OpenedFiles:
-        """Check the names just before criu opens them."""
+        """Check the job's paths just before criu opens them."""
         assert self._remade is not None
         self._remade.write_instructions()
         return OpenedFiles(images, self.records, self._access)
 
     def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
-        """When criu has made the tasks; see :func:`.unix.collectors.reconnect`."""
+        """Reconnect the job's datagram sockets to their peers outside it, once criu has made the tasks.
+        Return notes for the user.
+        """
         assert self._remade is not None
         self._remade.confirm()
         return datagram_peers.reconnect(images, self._collectors, pids, self._root, self._access.who)

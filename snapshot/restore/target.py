@@ -1,4 +1,4 @@
-"""Where a restored tree lands: beside us, or in a new container that cw-init and criu have to enter.
+"""Where a tree is restored: on the host, or in a new container that cw-init and criu have to enter.
 
 docs/internals/containers.md has the steps and their reasons.
 """
@@ -56,21 +56,30 @@ def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
 
 
 def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
-    """The refusal of a container's job on the host, or of the host's in a container."""
-    if (then := metadata.get("container")) and into is None:
+    """Return a refusal if a container's job would be restored on the host, or the host's job in a
+    container.
+    """
+    if (recorded := metadata.get("container")) and into is None:
         what = "the job ran in a container; here it would have the node's files and no limits"
         fix = "start a container of the same image that only waits, then `restore SNAP --into CONTAINER`"
-        return [_refuse("container", what, f"{then['runtime']} {then['name']} {then['image']}".strip(), fix)]
-    if into is not None and not then:
+        return [
+            _refuse(
+                "container",
+                what,
+                f"{recorded['runtime']} {recorded['name']} {recorded['image']}".strip(),
+                fix,
+            )
+        ]
+    if into is not None and not recorded:
         what = "this snapshot was not taken from outside a container"
         return [_refuse("container", what, f"pid {into.pid}", "restore it without `--into`")]
     return []
 
 
 class RestoreTarget:
-    """Beside us. A restore calls the methods in the order they are defined.
+    """The host as the target of a restore. A restore calls the methods in the order they are defined.
 
-    :param refusals: why the tree can't land here.
+    :param refusals: why the tree can't be restored here.
     """
 
     root: Root = ROOT
@@ -83,44 +92,51 @@ class RestoreTarget:
         self._refusals = refusals
 
     def findings(self) -> list[Finding]:
-        """Why the job does not fit this place, or may not."""
+        """Return the reasons why the job does not, or may not, fit this target."""
         return list(self._refusals)
 
     def network(self) -> AbstractContextManager[None]:
-        """Work in the job's network namespace, even after its container has ended."""
+        """Return a context in which the thread is in the job's network namespace, even if its container has
+        ended.
+        """
         return nullcontext()
 
     def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
-        """As :func:`privileges.of_plan`."""
+        """Return a line for everything in the plan that needs `--trust`."""
         return privileges.needed_by_plan(metadata, made, owner)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
-        """As :func:`privileges.of_images`."""
+        """Return a line for everything in criu's images that needs `--trust`."""
         return privileges.needed_by_images(folder, owner)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
-        """Fit the images to the rights of this place. Returns refusals, whatever the metadata has said."""
+        """Restrict the images to the rights of this target. Return the refusals that the images cause,
+        whatever the metadata says.
+        """
         return list(self._refusals)
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-        """Fit the images to cw-init. Returns the numbers of the streams that criu inherits, by its keys."""
+        """Edit the images for the new cw-init. Return the stream number for each of criu's
+        `inherit_fd` keys.
+        """
         return skeleton.pipes_to_log(folder, stdio)
 
     def start_restorer(
         self, criu: Criu, folder: Path, **options: Any
     ) -> tuple[LaunchedTree, CriuSession, int]:
-        """As :func:`launch.start_restorer`."""
+        """Start cw-init and criu in this target; see :func:`launch.start_restorer`."""
         return launch.start_restorer(criu, folder, **options)
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
-        """After the request, lead criu to where it makes the first task."""
+        """After the restore request, drive criu to the point where it creates the first task."""
 
     def after_rebuild(self, init: int, root: int) -> None:
-        """At post-restore, when criu has opened everything."""
+        """Finish what had to wait until criu has opened everything, at `post-restore`."""
 
 
 class ContainerTarget(RestoreTarget):
-    """A placeholder's namespaces and rights, as they are now.
+    """A new container as the target of a restore: the job gets the namespaces and rights of the placeholder
+    that waits in it.
 
     Every method raises :class:`PlaceholderUnusableError` if the placeholder has exited.
 
@@ -131,9 +147,9 @@ class ContainerTarget(RestoreTarget):
     stages = False  # the pages would be charged to our cgroup
     logs = False
 
-    def __init__(self, into: Placeholder, then: Mapping[str, Any], held: Sequence[str] = ()) -> None:
+    def __init__(self, into: Placeholder, recorded: Mapping[str, Any], held: Sequence[str] = ()) -> None:
         super().__init__()
-        self._into, self._then, self._held = into, then, held
+        self._into, self._recorded, self._held = into, recorded, held
         with self._step("inspecting it"):
             self._spaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED)}
             if not Namespace(into.pid, "user").is_ours:
@@ -149,7 +165,7 @@ class ContainerTarget(RestoreTarget):
 
     @contextmanager
     def _step(self, what: str) -> Iterator[None]:
-        """Afterwards, make sure that the pid has meant the placeholder all along."""
+        """Run a step, then check that the pid still is the placeholder's. `what` names the step in errors."""
         pid = self._into.pid
         try:
             try:
@@ -169,19 +185,25 @@ class ContainerTarget(RestoreTarget):
         with self._step("inspecting it"), self._descriptors():
             found = preflight_checks.hard_refusals(self._into.pid)
             found += label_findings.of_container(self._into.pid)
-        found += confinement.check_own_capabilities(self._then["needs"], rights.of_process(os.getpid()))
+        found += confinement.check_own_capabilities(self._recorded["needs"], rights.of_process(os.getpid()))
         return [
             *found,
             *self._differences(),
-            *confinement.check_container_rights(self._then["needs"], self._rights),
+            *confinement.check_container_rights(self._recorded["needs"], self._rights),
         ]
 
     def _differences(self) -> Iterator[Finding]:
-        then, now = self._then, self.container.to_json()
-        if then["image_digest"] and now["image_digest"] and then["image_digest"] != now["image_digest"]:
-            told = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (then, now))
-            yield _refuse("image", "the container has another image", told, "start it from the old digest")
-        yield from mount_checks.check_volumes(then, self._held, self.container, self.root)
+        recorded, now = self._recorded, self.container.to_json()
+        if (
+            recorded["image_digest"]
+            and now["image_digest"]
+            and recorded["image_digest"] != now["image_digest"]
+        ):
+            evidence = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (recorded, now))
+            yield _refuse(
+                "image", "the container has another image", evidence, "start it from the old digest"
+            )
+        yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)
 
     def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
         with self._step("inspecting it"):
@@ -205,11 +227,11 @@ class ContainerTarget(RestoreTarget):
             (inventory,) = images.load(folder / "inventory.img", "inventory", "inventory_entry")
             inventory.root_ids.pid_ns_id = 1 + max(number for _, number in inventory.root_ids.ListFields())
             images.store(folder / "inventory.img", [inventory])
-        return container_stdio.reconnect(folder, self._then["stdio"])
+        return container_stdio.reconnect(folder, self._recorded["stdio"])
 
     @contextmanager
     def _descriptors(self) -> Iterator[dict[str, list[int]]]:
-        """What cw-init needs of the container, by the names of its options."""
+        """Yield the container's descriptors that cw-init needs, by the names of its options."""
         with ExitStack() as opened:
 
             def kept(fd: int) -> int:
@@ -249,13 +271,18 @@ class ContainerTarget(RestoreTarget):
         return started
 
     def _confirm_root(self, init: int) -> None:
-        """A sandbox's user could change its mounts until cw-init had copied them."""
+        """Check that cw-init has the container's root folder: a sandbox's user could change the mounts until
+        cw-init had copied them.
+        """
         if has_nodes_root(init) or not (procfs.PROC / str(init) / "root").samefile(self.root):
             raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
-        """The cgroups come last: their device rules would falsify what criu finds out about the kernel, and
-        caches for the whole node."""
+        """Check that criu has entered the container, and move it and cw-init into the container's cgroups.
+
+        The cgroups come last: their device rules would falsify criu's probes of the kernel, which it caches
+        for the whole node.
+        """
         session.run_until("pre-restore", limit)
         with self._step("joining its cgroups"):
             criu = launch.host_pid(launched.init, launched.command)
@@ -273,14 +300,17 @@ class ContainerTarget(RestoreTarget):
 
 
 def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> RestoreTarget:
-    """:raises PlaceholderUnusableError: it has exited, or is in no container."""
+    """Return the target of a restore: the container of the placeholder `into`, or the host.
+
+    :raises PlaceholderUnusableError: the placeholder has exited, or is in no container.
+    """
     if into is not None and "container" in metadata:
         return ContainerTarget(into, metadata["container"], mount_checks.paths_in_use(metadata))
     return RestoreTarget(_check_target_kind(metadata, into))
 
 
 def _copy_descriptor(process: int, fd: int) -> int:
-    """A copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
+    """Return a copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
     try:
         return pidfd_getfd(process, fd)
     except OSError as error:
@@ -290,7 +320,9 @@ def _copy_descriptor(process: int, fd: int) -> int:
 
 
 def _is_tether(fd: int) -> bool:
-    """Both ends must be nameless: root's messages must not reach a server of the container's choice."""
+    """Return whether `fd` is one end of an unnamed SOCK_SEQPACKET pair. With a name, root's messages could
+    reach a server that the container chose.
+    """
     try:
         end = socket.socket(fileno=fd)
         try:

@@ -9,9 +9,9 @@
     go        criu detaches, the tasks come back stopped, SIGCONT
     release   only if GPUs were used: calls to them and threads resume
 
-Pages are poured inside criu's post-restore hold and never later: once criu detaches, a pending SIGCHLD pushes
-a frame on the stack, the poured stack overwrites it, and the process jumps into garbage (research: every run
-with DataLoader workers crashed).
+Pages are written while criu holds the tasks at post-restore, and never later: once criu detaches, a pending
+SIGCHLD pushes a frame on the stack, our write of the stack overwrites it, and the process jumps into garbage
+(measured: every run with DataLoader workers crashed).
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ _NOWHERE = Path(os.devnull)
 
 
 class TreeRestore:
-    """One restore of one tree.
+    """Restores one tree once. The module's docstring lists the phases.
 
     :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
     :param name: this restore's name, unique on the node; names its work folder.
@@ -83,12 +83,12 @@ class TreeRestore:
     :param addresses: maps the earlier allocation's addresses to new ones.
     :param until: the job is killed when the process with this pid exits.
     :param user: as in :func:`privileges.owner_of`.
-    :param number: of the tree in its job.
+    :param number: the tree's index in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
     :param into: the new container, for a tree that ran in one.
     :param builds: where agents register their standby folders.
     :param caller: the process whose CPUs the job gets, if not ours.
-    :param inherited: what the job gets where its snapshot says nothing; None for ours.
+    :param inherited: the limits and priorities for what the snapshot does not record; None for our own.
     :param table: the nftables table that locks the sockets, if it must outlive criu.
 
     `name`, `log`, `status` and `limits` may be left out for a plan only.
@@ -116,15 +116,15 @@ class TreeRestore:
         caller: int = 0,
         inherited: InheritedSettings | None = DEFAULT_SETTINGS,
     ) -> None:
-        self._builds, self._giver = builds, into.pid if into else caller
-        self._landing = restore_target(metadata, into)
+        self._builds, self._cpus_from = builds, into.pid if into else caller
+        self._target = restore_target(metadata, into)
         self._old = LibraryCopies(status.parent)
         self._table = table
         self._until, self._inherited = until, inherited
         self._user = user
         self._trust = trust
         self._metadata, given = metadata, given_streams_in_metadata(metadata, by_pid=user is None)
-        self._access = OwnerAccess(self._landing.root, self.owner, given, log, trust=trust)
+        self._access = OwnerAccess(self._target.root, self.owner, given, log, trust=trust)
         self._load_metadata(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
@@ -155,8 +155,8 @@ class TreeRestore:
     def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
-        self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.owner, trust=self._trust)
-        self.tuning = RestoredTuning(metadata, self._giver)
+        self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
+        self.tuning = RestoredTuning(metadata, self._cpus_from)
 
     @property
     def images(self) -> Path:
@@ -182,23 +182,25 @@ class TreeRestore:
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[FileDecision]]:
         """Return the plan, or raise :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
-        _refuse(findings := self._landing.findings())
+        _refuse(findings := self._target.findings())
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu)
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
         needed = needs.from_metadata(self._metadata)
-        with self._landing.network():
+        with self._target.network():
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
-            findings += node_findings.findings(needed, self._landing.root)
-        _refuse([*findings, *locks.lease_findings(self._files.records, self._landing.root)])
+            findings += node_findings.findings(needed, self._target.root)
+        _refuse([*findings, *locks.lease_findings(self._files.records, self._target.root)])
         decisions = self._files.plan(policy, redirect_to, str(self._output))
         _refuse(self._files.lock_conflicts(needed.locks))
         self._require_trust(
-            self._landing.plan_needs_trust(self._metadata, self._files.created_files, self.owner)
+            self._target.plan_needs_trust(self._metadata, self._files.created_files, self.owner)
         )
         return findings + self.tuning.findings + self._files.findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
-        """Sinks for the streams that are criu's images; `streams` gives their sizes."""
+        """Create the work folder, and a file for each stream that is one of criu's images. `streams` has
+        their sizes.
+        """
         if self._work is None:
             work = self._work = WorkFolder(self._name)
             self._guard = Guard(work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log)
@@ -214,7 +216,9 @@ class TreeRestore:
             self._sinks.popitem()[1].close()
 
     def start(self) -> PageStaging:
-        """Start criu ahead of :meth:`skeleton`. The images may be earlier ones of a tree that still runs."""
+        """Start criu before :meth:`skeleton`, so that pages can be staged in it. The images may be those of a
+        pre-copy.
+        """
         staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
@@ -224,10 +228,15 @@ class TreeRestore:
 
     @contextmanager
     def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
-        """After :meth:`prepare`, start criu and stage families that :meth:`image_sinks` was not given."""
+        """Start criu, and yield sinks that stage the pages which forked processes share.
+
+        Call it after :meth:`prepare`, with the streams that :meth:`image_sinks` was not given.
+        """
         made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
-        if self._landing.stages and not mappings.why_unavailable(self._criu):
-            self._staging = PageStaging([w for family in made.values() for w in family.windows], self._criu)
+        if self._target.stages and not mappings.why_unavailable(self._criu):
+            self._staging = PageStaging(
+                [w for family in made.values() for w in family.staging_mappings], self._criu
+            )
             self._launch(skeleton.pid_floor)
             for family in made.values():
                 family.staging = None if self._staging.obstacle else self._staging
@@ -237,7 +246,7 @@ class TreeRestore:
 
     def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
         assert self._guard is not None, "image_sinks() comes first"
-        self.launched, self._session, self._images_fd = self._landing.start_restorer(
+        self.launched, self._session, self._images_fd = self._target.start_restorer(
             self._criu,
             self.images,
             environment=init_variables(self._metadata, self._access.given),
@@ -261,19 +270,19 @@ class TreeRestore:
         skeleton.remove_images(self.images)
         self._load_metadata(metadata)
 
-    def prepare(self, pour: WriteStoredFile, tag: str) -> None:
+    def prepare(self, write_file: WriteStoredFile, tag: str) -> None:
         """Repair the job's files and adapt the images to them."""
         self._close_sinks()
-        self._require_trust(self._landing.images_need_trust(self.images, self.owner))
-        _refuse(self._landing.confine(self.images, self._limits.go))
+        self._require_trust(self._target.images_need_trust(self.images, self.owner))
+        _refuse(self._target.confine(self.images, self._limits.go))
         _refuse(
             self._files.lock_conflicts(locks.from_images(self.images))
         )  # an older snapshot's plan knows none
-        with self._landing.network():
+        with self._target.network():
             _refuse(self._kernel.adapt_images(self.images, self.notes))
         own = self._status.parent
-        self._to_log = log_pipe.to_pipe(self.images, self._output) if self._landing.logs else {}
-        self._files.prepare(self.images, pour, tag=tag, tree=self._number, own=own, notes=self.notes)
+        self._to_log = log_pipe.to_pipe(self.images, self._output) if self._target.logs else {}
+        self._files.prepare(self.images, write_file, tag=tag, tree=self._number, own=own, notes=self.notes)
         skeleton.clear_death_signal(self.images)
         skeleton.mark_stopped(self.images)
         rewrite(self.images, self._addresses)
@@ -281,11 +290,11 @@ class TreeRestore:
     def skeleton(self) -> None:
         """Let criu rebuild the tree and hold it at post-restore."""
         opened = self._files.check_paths(self.images)
-        pipes = self._landing.adapt_images(self.images, self._metadata["stdio"])
-        self.uses_log = self._landing.logs and any(pipes.values())
+        pipes = self._target.adapt_images(self.images, self._metadata["stdio"])
+        self.uses_log = self._target.logs and any(pipes.values())
         skeleton.add_missing_pagemap_entries(self.images)
         session = self._session or self._launch(skeleton.pid_floor)
-        with self._landing.network():  # after the launch: the guard looks for the lock where cw-init is
+        with self._target.network():  # after the launch: the guard looks for the lock where cw-init is
             self._lock()
         assert self.launched is not None
         if self.launched.command in skeleton.used_pids(self.images):
@@ -304,7 +313,7 @@ class TreeRestore:
         )  # once more: criu would wait for them
         session.request("RESTORE", options)
         try:
-            self._landing.after_request(session, self.launched, self._limits.skeleton)
+            self._target.after_request(session, self.launched, self._limits.skeleton)
             session.run_until("post-restore", self._limits.skeleton)
         finally:
             if self._staging:  # criu only knows that a task exited
@@ -313,7 +322,7 @@ class TreeRestore:
         self._pids = {m.ns_pid: m.pid for m in restored.members}
         skeleton.check_no_stray_tasks(layouts, self._pids)
         opened.check(self._pids)
-        self._landing.after_rebuild(self.launched.init, restored.root.pid)
+        self._target.after_rebuild(self.launched.init, restored.root.pid)
         self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
             self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
@@ -330,7 +339,7 @@ class TreeRestore:
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
         """After :meth:`skeleton`, reset the connections with these local and remote ports."""
-        with self._landing.network():
+        with self._target.network():
             self.notes += resets.reset(self.images, {(local, remote) for local, remote in connections})
 
     def unlock(self) -> None:
@@ -339,16 +348,18 @@ class TreeRestore:
         if self._table:
             network_lock.release(self._table)
         else:
-            with self._landing.network():
+            with self._target.network():
                 network_lock.unlock(self.images)
         self._locked = False
 
     def sinks(self) -> dict[str, NumaPlacingSink]:
-        """Where the pages of each process go, by stream name."""
+        """Return the sink that writes the pages of each process, by stream name."""
         return {f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
-        """After :meth:`skeleton`, complete the memory from the staging; see :meth:`PageStaging.fill`."""
+        """After :meth:`skeleton`, write the staged pages that were not remapped; see
+        :meth:`PageStaging.fill`.
+        """
         if self._staging:
             self._staging.fill(runs)
 
@@ -404,7 +415,7 @@ class TreeRestore:
             self._guard = None
 
     def abort(self) -> None:
-        """Remove the half-made tree by killing its cw-init."""
+        """Remove the partly restored tree by killing its cw-init."""
         self._went = False
         if self._staging:
             self._staging.close()

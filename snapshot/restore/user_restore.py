@@ -1,16 +1,14 @@
-"""A restore that an ordinary user has asked for, and can therefore time and repeat at will.
+"""Hardening a restore that an ordinary user asks for, and can therefore time and repeat at will.
 
-criu runs as root, and opens the job's files by name. Here it follows no symbolic link. What needs a privilege
-is refused.
+criu runs as root and opens the job's files by name, so here it may follow no symbolic link. A snapshot that
+needs a privilege is refused.
 """
 
 from __future__ import annotations
 
-import ctypes
 import os
 import pwd
 import stat
-import struct
 from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -18,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot._system.libc import LIBC, enter_mount_namespace
+from cw_snapshot._system.libc import enter_mount_namespace
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute
@@ -26,6 +24,7 @@ from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.image_edits import skeleton
+from cw_snapshot.snapshot.kernel.access import symlink_ban
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel_files.restore import RestoredKernelFiles
@@ -35,7 +34,6 @@ from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
 """Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
 _REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
-_MOUNT_SETATTR, _NOSYMFOLLOW, _AT_RECURSIVE, _AT_FDCWD = 442, 0x200000, 0x8000, -100
 
 
 class RestoreNeedsRootError(CwError):
@@ -51,9 +49,9 @@ class RestoreNeedsRootError(CwError):
 def restore_class_for(
     uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
 ) -> type[TreeRestore]:
-    """Choose the restorer for a tree that this ordinary user asks for; None for root.
+    """Return the class that restores a tree on behalf of the user `uid`, which is None for root.
 
-    :param groups: those that the user's command has.
+    :param groups: the groups of the user's command.
     """
     usual = restore_class(metadata)
     return (
@@ -73,9 +71,9 @@ class _UserRestore(TreeRestore):
         if who := self._access.who:  # after `sg`, the command may have a group that the account lacks
             self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
         super()._load_metadata(metadata)  # no setting lets a user have root open the kernel's files
-        self._kernel = RestoredKernelFiles(metadata, self._landing.root, self.uid, trust=False)
+        self._kernel = RestoredKernelFiles(metadata, self._target.root, self.uid, trust=False)
 
-    def prepare(self, pour: WriteStoredFile, tag: str) -> None:
+    def prepare(self, write_file: WriteStoredFile, tag: str) -> None:
         self._close_sinks()
         found = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
         with suppress(FileNotFoundError):
@@ -83,10 +81,10 @@ class _UserRestore(TreeRestore):
                 found.add(f"{self._output} is the log of another job now")
         if found:
             raise RestoreNeedsRootError(evidence=sorted(found))
-        super().prepare(pour, tag)
+        super().prepare(write_file, tag)
 
     def skeleton(self) -> None:
-        missing_paths.resolve_socket_names(self.images, self._landing.root)
+        missing_paths.resolve_socket_names(self.images, self._target.root)
         if (session := self._session) is None:
             session = self._launch(skeleton.pid_floor)
             session.warm_up(self._limits.skeleton)
@@ -97,7 +95,9 @@ class _UserRestore(TreeRestore):
 
 
 def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
-    """An old snapshot must not bring back a group that its owner has left."""
+    """Yield a line for each group that a dumped task has and the user has not: a restore must not give back a
+    lost membership.
+    """
     try:
         user = pwd.getpwuid(uid)
     except KeyError:
@@ -126,22 +126,24 @@ def _descriptor_problems(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def _symlinks_banned(pid: int) -> Iterator[None]:
-    """No symbolic link works in a process's mount namespace, but those in /proc, which criu needs. After an
-    error it stays so."""
+    """Disable symbolic links in a process's mount namespace, except in /proc, where criu needs them. After an
+    error they stay disabled.
+    """
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
     always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
     with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
         inside.submit(enter_mount_namespace, space.fileno()).result()
-        inside.submit(_set_links, b"/", False, _AT_RECURSIVE).result()
+        inside.submit(_set_links, b"/", False, symlink_ban.RECURSIVE).result()
         inside.submit(_set_links, b"/proc", True).result()
         yield
-        inside.submit(_set_links, b"/", True, _AT_RECURSIVE).result()
+        inside.submit(_set_links, b"/", True, symlink_ban.RECURSIVE).result()
         for mount in always:
             inside.submit(_set_links, mount, False).result()
 
 
 def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:
-    change = struct.pack("QQ16x", *((0, _NOSYMFOLLOW) if followed else (_NOSYMFOLLOW, 0)))
-    if LIBC.syscall(_MOUNT_SETATTR, _AT_FDCWD, mount, flags, change, ctypes.c_size_t(len(change))):
-        why = os.strerror(ctypes.get_errno())
-        raise RestoreNeedsRootError(evidence=[f"mount_setattr(2), which needs Linux 5.14: {why}"])
+    try:
+        symlink_ban.set_on_mount(mount, flags, ban=not followed)
+    except OSError as error:
+        why = error.strerror
+        raise RestoreNeedsRootError(evidence=[f"mount_setattr(2), which needs Linux 5.14: {why}"]) from error

@@ -46,7 +46,7 @@ class DumpSession:
         cls,
         root: TreeProcess,
         criu: Criu,
-        way: HeldNamespaces,
+        namespaces: HeldNamespaces,
         folder: Path,
         *,
         journal: int,
@@ -69,8 +69,8 @@ class DumpSession:
             links = os.open(folder / LINKS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             always.callback(os.close, links)
             session = start_criu(
-                way.command(criu, plugin_path()),
-                environment=way.environment(folder)
+                namespaces.command(criu, plugin_path()),
+                environment=namespaces.environment(folder)
                 | dump_environment(
                     journal=journal, flags=flags, hold=theirs.fileno(), links=links, images=images_fd
                 ),
@@ -81,7 +81,7 @@ class DumpSession:
             started(session.pid)
             options = dump_options(root, images_fd, log_level=log_level)
             options.external.extend(daemon_caches.external(folder))
-            way.complete_options(options)
+            namespaces.complete_options(options)
             session.request("DUMP", options)
             on_error.pop_all()
         return cls(session, hold)
@@ -102,7 +102,7 @@ class DumpSession:
         return self._session.died
 
     def wait_ready(self, limit: timedelta) -> None:
-        """Wait until criu reaches pre-dump."""
+        """Wait until criu has started and reaches its `pre-dump` callback."""
         self._session.run_until("pre-dump", limit)
 
     def freeze(self, limit: timedelta) -> None:
@@ -126,12 +126,14 @@ class DumpSession:
             self.release(time_left)
 
     def accept(self, time_left: Callable[[], timedelta]) -> bool:
-        """Answer post-dump. Returns True if the exit hook holds the tasks, False if criu has finished."""
+        """Answer criu's `post-dump` callback. Return True if our plugin's exit hook now holds the tasks,
+        False if criu has finished.
+        """
         self._session.answer(True)
         return self._wait_for_hold_or_exit(time_left)
 
     def release(self, time_left: Callable[[], timedelta]) -> None:
-        """End the exit hook's hold, and wait for criu to finish."""
+        """Tell our plugin's exit hook to release the tasks, and wait for criu to finish."""
         try:
             self._hold.send(b"G")
         except OSError:

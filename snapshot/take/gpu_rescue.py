@@ -1,4 +1,4 @@
-"""Restoring a tree's GPU state after both its take and its cw-gpu died."""
+"""Restoring a tree's GPU state after both its take and its cw-gpu helper died: the work of `gpu-back`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
 
 
 class GpuHeldError(CwError):
-    """The processes are held by a debugger, or by cw-gpu, which restores their GPU memory as soon as they can
-    run.
+    """The job's processes are being traced: by a debugger, or by cw-gpu, which restores their GPU memory as
+    soon as they can run.
 
     Fix: `kill -CONT` those that are stopped, and wait.
     """
@@ -36,7 +36,7 @@ class GpuHeldError(CwError):
 
 
 def cuda_processes(tree: Tree) -> list[int]:
-    """The processes with an active CUDA driver, even if they have no GPU open right now."""
+    """Return the processes with an active CUDA driver, even if they have no GPU open right now."""
     found = []
     for member in tree.living:
         with suppress(procfs.ProcessGoneError):

@@ -3,8 +3,8 @@
 GPU memory moves to host memory before the usual take, and back after it:
 
     open      claim the tree -> lock ALL -> checkpoint ALL -> what any take does; now the tree has no GPU
-    stop      SIGSTOP; the threads that were held go into it
-    go        held again -> SIGCONT -> restore ALL -> unlock ALL
+    stop      SIGSTOP; cw-gpu releases the threads that it held, and they stop
+    go        hold the threads again -> SIGCONT -> restore ALL -> unlock ALL
 
 Everything between is the take of a tree without GPUs, and such trees never come here.
 `prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` instead of `go`, each once
@@ -58,7 +58,7 @@ class GpuPauseTimes(PauseTimes):
 
     locked: float = 0.0
     held: float = 0.0
-    """GPU memory is in host memory."""
+    """When the GPU memory had been copied to host memory."""
 
     def to_json(self) -> dict[str, float]:
         return {**PauseTimes.to_json(self), "locked": round(self.locked, 6), "held": round(self.held, 6)}
@@ -76,19 +76,21 @@ class GpuTreeTake(TreeTake):
     _gpu: GpuBackend = NoGpu()
     """Holds the processes that use GPUs, until everything is restored."""
     _lost: CwError | None = None
-    """The GPU state is lost. We report it at the end, because the snapshot may still become durable."""
+    """The error that says the GPU state is lost. It is raised at the end, because the snapshot may still
+    become durable.
+    """
     _ended = False
     _restored = False
     _copy = timedelta()
     _begun = _locked = _held = 0.0
     _node_gpus: Sequence[GpuDevice] = ()
     _gpus: Sequence[GpuDevice] = ()
-    """Those that the job may open, with the memory that is its own."""
+    """The GPUs that the job may open, with only the job's own memory counted as used."""
     _rdma: Sequence[str] = ()
-    """The devices that were open before NCCL went down."""
+    """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
-    """Bytes by UUID that the processes have freed."""
+    """The GPU memory that the processes have freed and need back, in bytes by GPU UUID."""
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         with registration_lock():
@@ -141,7 +143,7 @@ class GpuTreeTake(TreeTake):
         self._copy = self._copy_limit()
 
     def _measure(self, pids: Sequence[int]) -> None:
-        """The pause has begun, so what the preflight has found out is not asked again."""
+        """Read the job's GPU memory use. The pause has begun, so reuse what preflight has found out."""
         self._node_gpus = self._gpu.inventory()
         own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
         running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
@@ -178,12 +180,12 @@ class GpuTreeTake(TreeTake):
         # Without it a thread may crash before the GPU memory is back, but the job must resume.
         with suppress(GpuStepFailedError):
             self._gpu.close(_THREADS)
-            self._go_on = frozenset(map(int, self._gpu.pids))
+            self._resumed_by_others = frozenset(map(int, self._gpu.pids))
         super().go()
         self._restore_memory()
 
     def _restore_memory(self) -> None:
-        """Try once; :meth:`end` reports any failure."""
+        """Try once to copy the job's memory back to the GPUs. :meth:`end` reports a failure."""
         if self._restored or self._lost is not None:
             return
         try:
@@ -197,7 +199,7 @@ class GpuTreeTake(TreeTake):
             self._lost = error
 
     def release(self) -> None:
-        """The pause is over."""
+        """Let the job's threads and GPU calls continue, which ends the pause."""
         if not self._gpu.pids:
             return
         self._resume_gpus()
@@ -259,7 +261,7 @@ class GpuTreeTake(TreeTake):
         return found
 
     def end(self) -> None:
-        """Also raises :class:`GpuLostError`, after all cleanup."""
+        """Clean up, then raise :class:`GpuLostError` if the job's GPU state could not be restored."""
         self._resume_gpus()  # first: until then no other take may begin
         super().end()
         self._ended = True

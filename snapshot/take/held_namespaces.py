@@ -1,4 +1,4 @@
-"""How criu is started so that it can dump a tree: as root, in the tree's namespaces, once we trust them."""
+"""Checking a tree's namespaces and holding them open, so that criu can safely run in them as root."""
 
 from __future__ import annotations
 
@@ -39,33 +39,37 @@ class NamespaceChangedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class HeldNamespaces:
-    """The checked namespaces of a tree. Keep it until criu has exited: it holds them open."""
+    """The checked namespaces of a tree, held open. Keep this object until criu has exited."""
 
     root: int
     namespaces: tuple[Namespace, ...]
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
-        """The command line of `criu swrk`, still without the descriptor number."""
+        """Return the command line that starts `criu swrk` in the namespaces. The caller appends the socket's
+        descriptor.
+        """
         options = [f"{_NSENTER[n.kind]}={n.path}" for n in self.namespaces if not n.is_ours]
         entering = [tool("nsenter", _PATH), *options, "--"] if options else []
         return [*entering, *criu.command("swrk", preload=preload)]
 
     def environment(self, runtime_dir: Path) -> dict[str, str]:
-        """Only what criu needs: it would read HOME and CRIU_CONFIG_FILE."""
+        """Return a minimal environment for criu, which would otherwise obey our HOME and CRIU_CONFIG_FILE."""
         return {"PATH": _PATH, "XDG_RUNTIME_DIR": str(runtime_dir)}
 
     def complete_options(self, options: Any) -> None:
-        """Complete the options of the dump."""
+        """Add to criu's dump options what these namespaces need."""
 
     def metadata(self, folder: Path) -> dict[str, Any]:
-        """What the tree's metadata says about its place. `folder` has criu's images."""
+        """Return what the tree's metadata says about its container, if any. `folder` has criu's images."""
         return {}
 
     def check_unchanged(self) -> None:
-        """Call it when criu has frozen the tree: next, criu enters any namespace of the root that is not its
-        own and runs tar and ip for it. It refuses a user namespace below the root itself (criu/namespaces.c).
+        """Check that the root is still in the checked namespaces. Call it when criu has frozen the tree.
 
-        :raises NamespaceChangedError: the root has left one of the checked namespaces.
+        Next, criu enters any namespace of the root that is not its own, and runs tar and ip there. It refuses
+        a user namespace below the root itself (criu/namespaces.c).
+
+        :raises NamespaceChangedError: the root has left one of them.
         """
         if left := [n.kind for n in self.namespaces if not n.contains(self.root)]:
             raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
@@ -73,8 +77,7 @@ class HeldNamespaces:
 
 @dataclass(frozen=True, slots=True)
 class HeldContainerNamespaces(HeldNamespaces):
-    """criu joins a container's namespaces, but keeps our files and user namespace
-    (criu_cow_c/dump_fixes/container_dump.c)."""
+    """The namespaces of a container's tree. criu joins them, but keeps our mounts and user namespace."""
 
     ns_root: int
     container: Container
@@ -107,12 +110,12 @@ class HeldContainerNamespaces(HeldNamespaces):
 
 
 def container_of(root: int) -> Container | None:
-    """The container of a tree. None also if /proc doesn't show its root folder: preflight says why."""
+    """Return the container of a tree. None also if /proc doesn't show its root folder: preflight says why."""
     return lookup.of_pid(root) if os.access(procfs.PROC / str(root) / "root", os.F_OK) else None
 
 
 def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
-    """Like :func:`hold_host_namespaces`, for a tree that may be in a container."""
+    """Open and check the namespaces of a tree, whether it runs in a container or on the host."""
     root = tree.root
     if container is None:
         return hold_host_namespaces(root.pid)
@@ -129,7 +132,7 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
 
 
 def hold_host_namespaces(root: int) -> HeldNamespaces:
-    """Open and check the namespaces of the tree of `root`.
+    """Open and check the namespaces of a tree that runs in no container. `root` is its root's pid.
 
     :raises PreflightRefusedError: its namespaces belong to somebody else. This holds regardless of
         preflight's results or options.

@@ -35,11 +35,12 @@ from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 
 class TakenFiles:
-    """Call the methods in the order they are defined.
+    """Captures a tree's files and folders during a take. Call the methods in the order they are defined.
 
     :param root: our path to the job's file system root.
     :param goes_on: the job keeps running after the take.
-    :param carry_size: bytes of large written files to copy. None for a move, which needs no proof of them.
+    :param carry_size: bytes of large written files to copy. None for a migration, which does not have to show
+        later that they are unchanged.
     """
 
     def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
@@ -63,15 +64,15 @@ class TakenFiles:
         self.places: list[required_paths.RequiredPath] = []
 
     def preflight(self) -> list[Finding]:
-        """Findings about what a container has written."""
+        """Return the findings about the files that a container has written."""
         return self._changes.preflight() if self._changes else []
 
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
-        """The bytes of large written files that the pause will probably copy."""
+        """Return the bytes of large written files that the pause will probably copy."""
         return self._large.predict(processes, outputs_of(job.stdio))
 
     def prepare(self, images: Path, mapped: Collection[str]) -> None:
-        """Before the pause: read ahead large files, and what a container has written.
+        """Before the pause, prefetch large files and the files that a container has written.
 
         :param mapped: files that are mapped shared and writable.
         """
@@ -82,12 +83,16 @@ class TakenFiles:
             self._large.write_protect(mapped)
 
     def start_catch_up(self) -> None:
-        """The job has stopped: catch up with it in the background."""
+        """Start reading, in the background, what a container has written since the prefetch. The job must be
+        stopped.
+        """
         if self._changes:
             self._changes.start_final_scan()
 
     def at_stop(self, images: Path, left: Callable[[], timedelta]) -> None:
-        """In the pause; see :func:`.files.evidence.at_stop`."""
+        """During the pause, record the state of the job's files, and copy those that could change
+        afterwards.
+        """
         found, ids = file_records.records_in_images(images), files_mapped_for_writing(images)
         mapped = {record.path for record in found if record.id in ids}
         if changes := self._changes:
@@ -103,8 +108,7 @@ class TakenFiles:
         )
 
     def capture(self, images: Path, job: RootProcessInfo, tree: Tree) -> dict[str, FileContents]:
-        """Right after the pause: the bytes to store, by stream name; see
-        :func:`.files.evidence.soon_after`."""
+        """Right after the pause, return the file contents to store, by stream name."""
         outputs = outputs_of(job.stdio)
         self._add_log(images, job)
         with self._holding:
@@ -127,13 +131,13 @@ class TakenFiles:
     def copy_libraries(
         self, images: Path, members: Iterable[TreeProcess], budget: int
     ) -> dict[str, LibrarySource]:
-        """The mapped libraries to store, by stream name. Read them before :meth:`complete`."""
+        """Return the mapped libraries to store, by stream name. Read them before :meth:`complete`."""
         if isinstance(self._root, ContainerRoot):
             return {}
         return self._copies.open(images, members, self._evidence.records, budget)
 
     def complete(self, job: RootProcessInfo) -> list[Finding]:
-        """Finish :attr:`records`. Returns what would prevent a restore."""
+        """Finish :attr:`records`, and return the findings that would prevent a restore."""
         self.records = file_evidence.add_digests(self._evidence, self._root)
         copied = self._copies.copied
         needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
@@ -149,8 +153,11 @@ class TakenFiles:
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
     ) -> dict[str, FileContents]:
-        """In the pause of a move, instead of :meth:`capture` and :meth:`complete`; see
-        :func:`.files.evidence.since`."""
+        """Return the file contents to send in a migration's pause, given the `earlier` records of its
+        pre-copy.
+
+        It replaces :meth:`capture` and :meth:`complete`.
+        """
         self._add_log(images, job)
         self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
         self.records = self._evidence.records
@@ -158,7 +165,7 @@ class TakenFiles:
         return self._evidence.carried
 
     def metadata(self) -> dict[str, Any]:
-        """Additions to the tree's metadata."""
+        """Return what the files add to the tree's metadata."""
         if self._changes:
             return self._changes.metadata(r.path for r in self._held) | self._libraries
         return self._copies.metadata()

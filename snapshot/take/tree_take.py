@@ -1,4 +1,4 @@
-"""Taking one tree: from the open criu session to shadows whose pages can be read after the pause.
+"""Taking one tree: criu dumps it during a short pause, and its memory is read from shadows afterwards.
 
 The order keeps the pause short and the snapshot consistent:
 
@@ -6,7 +6,7 @@ The order keeps the pause short and the snapshot consistent:
     stop      SIGSTOP, top-down
     skeleton  criu dumps all but the private pages and waits in post-dump
     shadow    criu's exit hook forks a shadow of every process, before criu detaches
-              (where they might outgrow a limit that would harm the job, storing begins here)
+              (if shadows could exceed a memory limit and harm the job, storing begins here)
     go        SIGCONT, leaf-first: the pause is over
     streams   what the repository has to store
     end       shadows and work files are removed
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -29,6 +30,7 @@ from cw_snapshot.snapshot.cost.predict import TreeSize
 from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
 from cw_snapshot.snapshot.descriptors import image_findings, needs
+from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.guard import Guard, claim_tree, repair_job, stop_for_dump
 from cw_snapshot.snapshot.image_edits import repairs, skeleton
@@ -36,6 +38,8 @@ from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.budget import BUDGET
+from cw_snapshot.snapshot.libraries.take import LibrarySource
+from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.memory.shadows.journal import (
     InjectedShadowFault,
@@ -45,6 +49,7 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
 )
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream
+from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
 from cw_snapshot.snapshot.metadata import describe
@@ -54,7 +59,6 @@ from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, o
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
-from cw_snapshot.snapshot.take.image_streams import image_streams
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.tcp.drain import AcceptQueueDrain
@@ -67,7 +71,7 @@ _SPARE_ROOM = 1024
 
 
 class TreeTake:
-    """One take of one tree.
+    """Takes one snapshot of one tree. The module's docstring lists the phases.
 
     :param tree: the tree as found; it may still change.
     :param name: this take's name, unique on the node; names its work folder.
@@ -104,12 +108,12 @@ class TreeTake:
         self._log_level = log_level
         self._fault, self._alone = fault, alone
         ours = trees.root_folder(tree.root.pid)
-        self.container = box = container_of(tree.root.pid)
+        self.container = container = container_of(tree.root.pid)
         """The container that the tree runs in, if we are outside."""
-        self._root_dir = root_of(tree.root.pid, box) if box else ours
+        self._root_dir = root_of(tree.root.pid, container) if container else ours
         self._space = 0
-        self._way: HeldNamespaces | None = None
-        self._foresight: dict[int, MappingInfo] = {}
+        self._namespaces: HeldNamespaces | None = None
+        self._mapping_info: dict[int, MappingInfo] = {}
         self._work: WorkFolder | None = None
         self._session: DumpSession | None = None
         self._journal: ShadowJournal | None = None
@@ -125,9 +129,9 @@ class TreeTake:
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
         self._to_repair = False
-        self._stood_still = timedelta()
-        self._go_on: frozenset[int] = frozenset()
-        """Pids that resume by themselves."""
+        self._paused_for = timedelta()
+        self._resumed_by_others: frozenset[int] = frozenset()
+        """Pids that :meth:`go` sends no SIGCONT, because cw-gpu resumes them."""
         self._shrinking: frozenset[int] = frozenset()
         """Pids whose shadows free their pages as they are read."""
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
@@ -137,7 +141,7 @@ class TreeTake:
         self.gpu_bytes = 0
         """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
         self.large_file_bytes = 0
-        """What :meth:`preflight` expects the pause to copy of files on a disk."""
+        """Bytes of files on a disk that :meth:`preflight` expects to be copied during the pause."""
         self.notes: list[Finding] = []
         """Findings for the user about the job or its snapshot."""
 
@@ -154,12 +158,12 @@ class TreeTake:
     # -- before the pause ---------------------------------------------------------------
 
     def preflight(self, job: TreeSize) -> list[Finding]:
-        """Findings about the job; nothing is changed.
+        """Inspect the job and return the findings about it. Nothing is changed.
 
         :param job: the job's size, as used for predictions.
         """
         with suppress(CwError, PermissionError):  # the findings say why
-            self._way = hold_namespaces(self.tree, self.container)
+            self._namespaces = hold_namespaces(self.tree, self.container)
         facts, goes_on = process_info.gather(self.tree), self._limits.pause is not None
         found = preflight.check_job(
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
@@ -179,31 +183,31 @@ class TreeTake:
 
     def open(self) -> None:
         """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
-        self._way = self._way or hold_namespaces(self.tree, self.container)
+        self._namespaces = self._namespaces or hold_namespaces(self.tree, self.container)
         images.load_messages()
         work, guard = self.claim()
         self._space = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
-                self._foresight[member.ns_pid] = vm_flags.inspect_mappings(member.pid)
+                self._mapping_info[member.ns_pid] = vm_flags.inspect_mappings(member.pid)
                 self._processes.append(describe.process_metadata(member))
         self._root_facts = describe.root_process_info(self.tree.root)
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
         self._files.prepare(
-            self._images, {p for seen in self._foresight.values() for p in seen.files_written}
+            self._images, {p for seen in self._mapping_info.values() for p in seen.files_written}
         )
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
-        flags = {pid: seen.flags for pid, seen in self._foresight.items()}
+        flags = {pid: seen.flags for pid, seen in self._mapping_info.items()}
         flags_fd = vm_flags.write_table(work.path / "vmflags", flags)
         try:
             self._session = DumpSession.start(
                 self.tree.root,
                 self._criu,
-                self._way,
+                self._namespaces,
                 self._images,
                 journal=self._journal.fd,
                 flags=flags_fd,
@@ -240,11 +244,11 @@ class TreeTake:
         self.times.mark("read")
 
     def _after_freeze(self) -> None:
-        assert self._way is not None
-        self._way.check_unchanged()
+        assert self._namespaces is not None
+        self._namespaces.check_unchanged()
 
     def _time_left(self, limit: timedelta) -> timedelta:
-        """What is left of the pause, at most `limit`."""
+        """Return what is left of the pause, at most `limit`."""
         if self._limits.pause is None:
             return limit
         return min(limit, self.times.remaining(self._limits.pause))
@@ -256,8 +260,8 @@ class TreeTake:
 
     def _read_while_stopped(self) -> None:
         for member in self.tree.living:
-            foresight = self._foresight.get(member.ns_pid)
-            stopped_only = foresight.stopped_only if foresight else frozenset()
+            info = self._mapping_info.get(member.ns_pid)
+            stopped_only = info.stopped_only if info else frozenset()
             memory = TaskMemory(member, self._images, stopped_only)
             memory.read_while_stopped()
             self._memory[member.ns_pid] = memory
@@ -293,8 +297,11 @@ class TreeTake:
             self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
 
     def page_streams(self) -> list[TakeStream]:
-        """In the pause: the streams of pages, which :meth:`streams` then leaves out. The shadows free what is
-        read."""
+        """Return the memory streams while the job is still stopped; :meth:`streams` then leaves them out.
+
+        The shadows free each page once it is read. This is for jobs whose shadows might exceed a memory
+        limit.
+        """
         everybody = [member.pid for member in self.tree.living]
         return self._keep_shadows().streams(self._memory, self._images, everybody, stopped=True)
 
@@ -305,34 +312,38 @@ class TreeTake:
         return self._pages
 
     def held_bytes(self) -> int | None:
-        """After :meth:`page_streams`: as :meth:`ShadowPages.held_bytes`."""
+        """Return the most memory that the shadows can still cost; None when all are gone. Call it after
+        :meth:`page_streams`.
+        """
         return self._pages.held_bytes() if self._pages else None
 
     @property
     def plugin_stats(self) -> PluginStats:
-        """What the library inside criu did; valid until :meth:`end`."""
+        """The counters of our plugin inside criu; valid until :meth:`end`."""
         assert self._journal is not None
         return self._journal.stats
 
     def go(self) -> None:
-        """Resume the job, which ends the pause. Raises GuardActedError if the guard already did."""
+        """Resume the job, which ends the pause. Raises GuardTookOverError if the guard already did."""
         guard, self._stopped = self._guard, False
         assert guard is not None
         guard.raise_if_took_over()
-        trees.resume(self.tree.members, self.tree.stopped_before | self._go_on)
+        trees.resume(self.tree.members, self.tree.stopped_before | self._resumed_by_others)
         self.times.mark("went")
         self.drain.end()
         guard.record_resumed()
-        self._stood_still = timedelta(seconds=self.times.went)
+        self._paused_for = timedelta(seconds=self.times.went)
 
     # -- after the pause ----------------------------------------------------------------
 
     def streams(self) -> list[TakeStream]:
-        """Everything the repository has to store. Sources of memory are valid until :meth:`end`."""
+        """Return all streams that the repository has to store. Those of memory can be read until
+        :meth:`end`.
+        """
         assert self._journal is not None and self._root_facts is not None
-        if (allowed := self._limits.pause) is not None and self._stood_still > allowed:
+        if (allowed := self._limits.pause) is not None and self._paused_for > allowed:
             raise PauseExceededError(
-                seconds=self._stood_still.total_seconds(), allowed=allowed.total_seconds()
+                seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
         unread = None if self._pages else self._keep_shadows()
         carried = self._files.capture(self._images, self._root_facts, self.tree)
@@ -341,20 +352,22 @@ class TreeTake:
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
         real_addresses.rewrite_if_migrated(self._images, self.tree.root.pid)
-        return pages + image_streams(self._images, {**carried, **libraries})
+        return pages + _file_streams(self._images, {**carried, **libraries})
 
     def shadow_loss_cause(self, error: Exception) -> CwError | None:
-        """What destroyed a shadow, if that may explain an error after `go`; else None."""
+        """Return the error that says a shadow was lost to memory pressure, if that may explain `error`; else
+        None.
+        """
         return self._watch.cause(error) if self._watch else None
 
     @property
     def extra_memory_bytes(self) -> int:
-        """What the shadows cost when they were dropped."""
+        """The memory that the shadows were using when they were dropped, in bytes."""
         return self._pages.extra_memory_bytes if self._pages else 0
 
     def metadata(self) -> dict[str, Any]:
         """Build the manifest's metadata, including the digests that could wait until after the pause."""
-        assert self._root_facts is not None and self._pages is not None and self._way is not None
+        assert self._root_facts is not None and self._pages is not None and self._namespaces is not None
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
         self.notes += image_findings.findings(self._images, self._foreseen)
@@ -373,7 +386,7 @@ class TreeTake:
         if self.container:  # whether we run in one ourselves means nothing to this job
             described["platform"].pop("container", None)
         described[needs.KEY] = needs.from_images(self._images).to_json()
-        return described | self._files.metadata() | self._way.metadata(self._images)
+        return described | self._files.metadata() | self._namespaces.metadata(self._images)
 
     def kill(self) -> None:
         """Kill the stopped job, whose snapshot is durable."""
@@ -392,7 +405,7 @@ class TreeTake:
     def abort(self) -> None:
         """Abort before or after `go`. The job keeps running, and nothing of the take remains.
 
-        :raises GuardActedError: the guard resumed the job while this command was stopped or hung.
+        :raises GuardTookOverError: the guard resumed the job while this command was stopped or hung.
         """
         with self._guard.heartbeats() if self._guard else nullcontext():
             self._undo()
@@ -420,9 +433,19 @@ class TreeTake:
                     self.end()
 
     def _close(self) -> None:
-        self._way = None
+        self._namespaces = None
         self._files.close()
         for part in (self._session, self._pages, self._journal):
             if part is not None:
                 part.close()
         self.drain.end()
+
+
+def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySource]) -> list[TakeStream]:
+    """Return a stream for each of criu's image files in `folder`, and for each of the job's `contents`."""
+    files = {f"image/{path.name}": path for path in sorted(folder.glob("*.img"))}
+    families = sorted((folder / family_images.FOLDER).glob("*.img"))
+    files |= {f"{family_images.FOLDER}/{path.name}": path for path in families}
+    sources: dict[str, FileBytes | FileContents | LibrarySource]
+    sources = {**{name: FileBytes(path) for name, path in files.items()}, **contents}
+    return [TakeStream(name, source, "meta", source.size) for name, source in sources.items()]

@@ -253,7 +253,7 @@ def test_others_use_the_gpus(node: GpuNodes) -> None:
     nvidia_smi_says(node.folder, "100, 924", "0, 1024", "1000, 24")
     taking = stopped(node)
     taking.go()
-    with pytest.raises(GpuMemoryGoneError, match="stands still"):
+    with pytest.raises(GpuMemoryGoneError, match="stays stopped"):
         taking.end()
     asked = node.journal()
     assert documented_rescue(taking.tree.root.pid).returncode == ExitCode.HARMED

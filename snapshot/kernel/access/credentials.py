@@ -36,7 +36,9 @@ _thread = threading.local()
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """Ids are those of our user namespace; `capabilities` is a bit mask."""
+    """The ids, groups and capabilities of a user. Ids are those of our user namespace; `capabilities` is a
+    bit mask.
+    """
 
     uid: int
     gid: int
@@ -48,7 +50,9 @@ _OURS = Credentials(0, os.getegid(), capabilities=-1)
 
 
 def of_account(uid: int) -> Credentials:
-    """A user with the groups that the account has now; without an account, with none."""
+    """Return a user's credentials, with the groups that the account has now; with none if there is no
+    account.
+    """
     try:
         entry = pwd.getpwuid(uid)
     except KeyError:
@@ -57,7 +61,8 @@ def of_account(uid: int) -> Credentials:
 
 
 def of_container(root: ContainerRoot) -> Credentials:
-    """Those of the container's process. One that may become any user reaches any user's files.
+    """Return the credentials of a container's process. If it may change its uid, they give access to every
+    user's files.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -86,14 +91,14 @@ def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
 
 
 def acting_as() -> Credentials | None:
-    """Whose credentials :func:`call_as` has given this thread."""
+    """Return the credentials that :func:`call_as` has given this thread; None outside it."""
     who: Credentials = getattr(_thread, "who", _OURS)
     return None if who is _OURS else who
 
 
 @contextmanager
 def as_ourselves() -> Iterator[None]:
-    """Within :func:`call_as`, have our own ids and capabilities for a while."""
+    """Within :func:`call_as`, switch back to our own ids and capabilities for the length of the block."""
     if who := acting_as():
         _become(_OURS)
     try:
@@ -112,7 +117,10 @@ def _become(who: Credentials) -> None:
 
 
 def _set_effective(capabilities: int) -> None:
-    """As far as they are permitted to us. Two words each of effective, permitted, inheritable (capget(2))."""
+    """Set this thread's effective capabilities, as far as they are permitted.
+
+    capget(2) has two words each of effective, permitted and inheritable.
+    """
     header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
     _check(LIBC.capget(header, sets))
     sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD
@@ -124,8 +132,9 @@ def _check(result: int) -> None:
 
 
 def check_access(fd: int, wanted: int) -> None:
-    """Raise OSError unless this thread may use a held file so. Nothing is opened: that would break leases,
-    act on devices and copy files up in an overlay.
+    """Raise OSError unless this thread has the `wanted` access to the file of an O_PATH descriptor.
+
+    The file is not opened: that would break leases, act on devices and copy files up in an overlay.
 
     :param wanted: os.R_OK, os.W_OK and os.X_OK.
     """
@@ -137,7 +146,9 @@ def check_access(fd: int, wanted: int) -> None:
 
 
 def _check_by_opening(fd: int, wanted: int) -> None:
-    """Before Linux 5.8, access(2) knows only the real ids. Whether a folder can be written shows later."""
+    """Check access by opening the file, because before Linux 5.8 access(2) knows only the real ids. Write
+    access to a folder is not checked.
+    """
     if stat.S_ISDIR(os.fstat(fd).st_mode):
         os.close(os.open(".", os.O_RDONLY if wanted & os.R_OK else os.O_PATH, dir_fd=fd))
         return
@@ -150,7 +161,9 @@ def _check_by_opening(fd: int, wanted: int) -> None:
 
 
 def reopen(fd: int, flags: int) -> int:
-    """Open a held file. The mode of a user's own file does not stop them, since they could change it."""
+    """Open the file of an O_PATH descriptor. The mode of a user's own file does not stop them, since they
+    could change it.
+    """
     try:
         return os.open(f"/proc/self/fd/{fd}", flags)
     except PermissionError:
@@ -161,8 +174,11 @@ def reopen(fd: int, flags: int) -> int:
 
 
 def set_owner_and_mode(fd: int, uid: int, gid: int, mode: int) -> None:
-    """Within :func:`call_as`, a new file keeps the owner or group that the user may not change. Another group
-    than `gid` gets no more than everybody."""
+    """Set a new file's owner, group and mode.
+
+    Within :func:`call_as`, the file keeps an owner or group that the user may not change. A group other than
+    `gid` then gets no more rights than everybody.
+    """
     try:
         os.fchown(fd, uid, gid)
     except PermissionError:

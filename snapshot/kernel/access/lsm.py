@@ -17,7 +17,7 @@ _NO_LABEL = ("unconfined", "kernel")
 
 @dataclass(frozen=True, slots=True)
 class SecurityLabel:
-    """A process's profile or context."""
+    """A process's AppArmor profile or SELinux context."""
 
     module: str
     name: str
@@ -25,9 +25,10 @@ class SecurityLabel:
 
 
 def label_of(pid: int) -> SecurityLabel | None:
-    """None if the kernel runs no module that labels processes.
+    """Return a process's security label; None if the kernel runs no module that labels processes.
 
-    That is read from our own attributes. A label that can't be read is an error, never a missing label.
+    We learn that from our own attributes, so a label that can't be read is an error and never counts as
+    missing.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -43,7 +44,9 @@ def label_of(pid: int) -> SecurityLabel | None:
 
 
 def _is_served(attribute: Path) -> bool:
-    """The kernel answers EINVAL for a module that is built in but off (security/security.c)."""
+    """Return whether a security module provides this attribute. One that is built in but off answers EINVAL
+    (security/security.c).
+    """
     try:
         attribute.read_bytes()
     except OSError as error:
@@ -60,7 +63,8 @@ def _module(proc: Path, file: str) -> str:
 
 
 def must_inherit(label: SecurityLabel | None) -> bool:
-    """Whether a restored job gets `label` only by being our descendant: it is ours, and criu can't set it.
+    """Return whether a restored job can get `label` only by inheriting it from us: it is our label, and criu
+    can't set it.
 
     On a node with SELinux, containers have the agent's context unless their runtime was told otherwise.
     """
@@ -68,7 +72,9 @@ def must_inherit(label: SecurityLabel | None) -> bool:
 
 
 def hidden_from_criu(module: str) -> str:
-    """Why a criu that has our mounts would not find the module (criu/lsm.c, kerndat_lsm); else empty."""
+    """Return why a criu that has our mounts would not find the module (criu/lsm.c, kerndat_lsm);
+    else empty.
+    """
     if module == APPARMOR:
         return "" if (_ROOT / "sys/kernel/security/apparmor").exists() else "securityfs is not mounted"
     if module != SELINUX:

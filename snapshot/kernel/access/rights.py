@@ -39,17 +39,18 @@ class ProcessRights:
     bounding: int
     no_new_privs: bool
     hard_limits: tuple[int, ...]
-    """By resource number."""
+    """The hard resource limits, indexed by RLIMIT number."""
     oom_score_adj: int
 
     @property
     def reachable(self) -> int:
-        """The capabilities that it has, or that a setuid program could give it."""
+        """The capabilities that the process has, or that a setuid program could give it."""
         return self.permitted if self.no_new_privs else self.permitted | self.bounding
 
 
 def of_process(pid: int) -> ProcessRights:
-    """A process of another user namespace has no capabilities in ours, and can't gain any.
+    """Read a process's rights. A process of another user namespace has no capabilities in ours, and can't
+    gain any.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -73,7 +74,8 @@ def of_process(pid: int) -> ProcessRights:
 
 
 def seccomp_filters(pid: int, limit: timedelta) -> list[bytes]:
-    """The BPF programs of a process. Only a tracer can read them, so it stops for a moment (ptrace(2)).
+    """Return the BPF programs of a process's seccomp filters. Only a tracer can read them, so the process
+    stops for a moment (ptrace(2)).
 
     :raises OSError: it can't be traced, or did not stop within `limit`.
     """

@@ -1,4 +1,4 @@
-"""The root folder of a container, as file code outside the container reaches it.
+"""Reaching a container's root folder from outside the container.
 
 No thread enters the container: we keep importing modules and reading the store. Its root is held by a
 descriptor, and :mod:`.trusted_paths` walks from there. Never join a path to it: the kernel would resolve the
@@ -59,13 +59,15 @@ Root = Path | ContainerRoot
 
 
 def of_process(pid: int) -> Root:
-    """A process's root folder, with its mounts. Raises OSError or ProcessGoneError if it has exited."""
+    """Return a process's root folder, with its mounts. Raises OSError or ProcessGoneError if it has
+    exited.
+    """
     theirs = procfs.PROC / str(pid) / "root"
     return theirs if theirs.samefile("/") else ContainerRoot(pid)
 
 
 def pid_inside(root: Root) -> int:
-    """The pid of a process that has the job's mounts and network."""
+    """Return the pid of a process that has the job's mounts and network."""
     return root.pid if isinstance(root, ContainerRoot) else os.getpid()
 
 
@@ -97,7 +99,7 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
 
 
 def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
-    """Give this thread a user's file permissions, for good."""
+    """Give this thread a user's file permissions permanently."""
     failed = LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
     _set_ids(uid, gid)
     if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors

@@ -9,14 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 from cw_snapshot._system.libc import LIBC, check, enter_mount_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC
 
-_MOUNT_SETATTR, _NOSYMFOLLOW, _RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x100
+_MOUNT_SETATTR, _NOSYMFOLLOW, RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x100
 """mount_setattr(2), which knows this attribute since Linux 5.14."""
 
 
 def available() -> bool:
-    """Whether the kernel can do it. It checks the attribute before the path."""
+    """Return whether the kernel can ban symbolic links on a mount. The probe works because it checks the
+    attribute before the path.
+    """
     try:
-        _change(b"", 0, ban=True)
+        set_on_mount(b"", 0, ban=True)
     except OSError as error:
         return isinstance(error, FileNotFoundError)
     return False
@@ -30,13 +32,14 @@ def apply(pid: int, *, ban: bool) -> None:
 
     def inside(space: int) -> None:
         enter_mount_namespace(space)
-        _change(b"/", _RECURSIVE, ban=ban)
-        _change(b"/proc", _NOFOLLOW, ban=False)
+        set_on_mount(b"/", RECURSIVE, ban=ban)
+        set_on_mount(b"/proc", _NOFOLLOW, ban=False)
 
     with (PROC / str(pid) / "ns/mnt").open("rb") as file, ThreadPoolExecutor(1) as thread:
         thread.submit(inside, file.fileno()).result()
 
 
-def _change(path: bytes, flags: int, *, ban: bool) -> None:
+def set_on_mount(path: bytes, flags: int, *, ban: bool) -> None:
+    """Ban or allow links on the mount at an absolute path in this thread's namespace (mount_setattr(2))."""
     change = struct.pack("=4Q", _NOSYMFOLLOW if ban else 0, 0 if ban else _NOSYMFOLLOW, 0, 0)
     check(LIBC.syscall(_MOUNT_SETATTR, -1, path, flags, change, ctypes.c_size_t(len(change))))

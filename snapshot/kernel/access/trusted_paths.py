@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 
 ROOT = Path("/")
 _OPEN_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-"""Opens nothing: no FIFO blocks, no device acts (open(2))."""
+"""Flags that reference a file without opening it, so no FIFO blocks and no device acts (open(2))."""
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MOST_LINKS = 40
 """Same as the kernel's MAXSYMLINKS."""
@@ -42,11 +42,11 @@ class PathHandle:
     fd: int
     stat: os.stat_result
     above: Sequence[int]
-    """Descriptors of the folders on the way."""
+    """The descriptors of the folders on the way to it."""
 
     @property
     def exposed(self) -> bool:
-        """Whether somebody but root can write one of these folders."""
+        """Whether a user other than root can write one of the folders on the way."""
         return any(seen.st_uid or seen.st_mode & _OTHERS_WRITE for seen in map(os.fstat, self.above))
 
     @property
@@ -57,7 +57,7 @@ class PathHandle:
 
 @contextmanager
 def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[PathHandle]:
-    """Hold what an absolute path names.
+    """Walk an absolute path, following only trusted links, and yield an O_PATH handle of what it names.
 
     :param root: our path to the job's file system root.
     :param make: create what is missing, as folders with this mode.
@@ -73,19 +73,19 @@ def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -
 
 
 def stat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """`stat` by the rules of :func:`open_path`."""
+    """Return a path's `stat`, following links only as :func:`open_path` does."""
     with open_path(path, root) as held:
         return held.stat
 
 
 def lstat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """`lstat` by the rules of :func:`open_path`."""
+    """Return a path's `lstat`, following links in its folders only as :func:`open_path` does."""
     with open_path(Path(path).parent, root) as folder:
         return os.lstat(Path(path).name or ".", dir_fd=folder.fd)
 
 
 def exists(path: str | Path, root: Root = ROOT) -> bool:
-    """Whether :func:`lstat_path` finds something."""
+    """Return whether a path exists, by the rules of :func:`lstat_path`."""
     try:
         lstat_path(path, root)
     except OSError:
@@ -94,7 +94,8 @@ def exists(path: str | Path, root: Root = ROOT) -> bool:
 
 
 def resolve(path: str | Path, root: Root) -> str:
-    """An existing path without its links, whoever made them. They are read as text, within `root`.
+    """Return an existing path with all its links resolved, whoever made them. The links are read as text,
+    within `root`.
 
     :raises ForeignLinkError: one is in /proc, where the kernel does not go by the text (symlink(7)).
     """
@@ -176,11 +177,11 @@ def _open(name: str, folder: int, make: int | None) -> int:
 
 
 def is_foreign(seen: os.stat_result) -> bool:
-    """Whether the owner is neither root nor the caller, who may have come through sudo."""
+    """Return whether the owner is neither root nor the caller, who may have come through sudo."""
     return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
 
 
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
-    """Whether only root or we could have put the link there."""
+    """Return whether only root or we could have put the link there."""
     closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
     return bool(closed) and not is_foreign(link) and not is_foreign(folder)

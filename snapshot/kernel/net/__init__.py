@@ -1,0 +1,1 @@
+"""The kernel's network interfaces: netlink, nftables, connection tracking and TCP socket diagnostics."""

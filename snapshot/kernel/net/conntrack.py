@@ -33,7 +33,9 @@ Endpoints = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int
 """Address and port of both endpoints."""
 
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
-"""No such connection, or the kernel lacks nf_conntrack_netlink, in which case nothing was redirected."""
+"""The errnos that mean there is no such connection, or that the kernel lacks nf_conntrack_netlink, in which
+case nothing was redirected.
+"""
 
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
 _HEADER = struct.Struct("=IHHIIB3x")
@@ -50,12 +52,13 @@ _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
 class ConntrackError(Exception):
-    """The kernel's error."""
+    """The kernel refused a conntrack request."""
 
 
 def _tracked() -> int | None:
-    """How many connections are tracked in our network namespace (net/netfilter/nf_conntrack_standalone.c);
-    None if the kernel does not report it."""
+    """Return how many connections are tracked in our network namespace
+    (net/netfilter/nf_conntrack_standalone.c); None if the kernel does not report it.
+    """
     try:
         return int(_COUNT.read_text())
     except (OSError, ValueError):
@@ -63,7 +66,7 @@ def _tracked() -> int | None:
 
 
 def forget(connections: Iterable[Endpoints]) -> None:
-    """Forget TCP connections, whichever end opened them. Untracked ones are fine.
+    """Delete the tracking entries of TCP connections, whichever end opened them. Untracked ones are skipped.
 
     :raises ConntrackError: one is still tracked.
     """
@@ -75,7 +78,7 @@ def forget(connections: Iterable[Endpoints]) -> None:
 
 
 def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoints]) -> None:
-    """Forget those of our own TCP connections that are tracked and really go to one of these addresses.
+    """Delete the tracking entries of those `connections` that, after NAT, go to one of `addresses`.
 
     :raises ConntrackError: one is still tracked.
     """
@@ -86,7 +89,8 @@ def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoint
 
 
 def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
-    """Forget UDP flows with an end at one of these addresses and ports: new NAT rules skip tracked flows.
+    """Delete the tracking entries of UDP flows with an end at one of these addresses and ports, because new
+    NAT rules skip tracked flows.
 
     :raises ConntrackError: one is still tracked.
     """
@@ -95,7 +99,7 @@ def forget_datagrams(ports: Collection[tuple[str, int]]) -> None:
 
 
 def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Endpoints]:
-    """The flows that, before any NAT, have an end at one of these addresses and ports.
+    """Return the flows that, before any NAT, have an end at one of these addresses and ports.
 
     :raises ConntrackError: the kernel does not tell.
     """
@@ -109,7 +113,7 @@ def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Endpoi
 
 
 def _tuples() -> Iterator[bytes]:
-    """The original direction of everything that is tracked."""
+    """Yield the tuple of the original direction of every tracked flow."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
         sock.send(_HEADER.pack(_HEADER.size, _GET, REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
         data = b""
@@ -122,7 +126,7 @@ def _tuples() -> Iterator[bytes]:
 
 
 def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
-    """The source and destination that answers to some packets have on the other side of any NAT.
+    """Return the source and destination that replies to some packets have on the other side of any NAT.
 
     :param packets: their source and destination before NAT.
     :raises ConntrackError: the kernel does not tell.
@@ -135,7 +139,7 @@ def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
 
 
 def reverse(ends: Endpoints) -> Endpoints:
-    """The other direction."""
+    """Return the endpoints with source and destination swapped."""
     return ends[2], ends[3], ends[0], ends[1]
 
 
@@ -167,14 +171,16 @@ def _request(verb: int, protocol: int, ends: Endpoints) -> bytes:
 
 @lru_cache(maxsize=1)
 def _socket(_pid: int, _network: int) -> int:
-    """A descriptor that stays open, because closing it is slow after a change of nftables."""
+    """Return a netlink descriptor that stays open, because closing it is slow after a change of nftables. The
+    parameters are the cache's key.
+    """
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
         sock.setblocking(True)
         return sock.detach()
 
 
 def _exchange(verb: int, protocol: int, ends: Endpoints) -> bytes:
-    """The attributes of the kernel's answer; empty if it has none."""
+    """Send one request, and return the attributes of the kernel's answer; empty if it has none."""
     answer = b""
     try:
         with _lock:

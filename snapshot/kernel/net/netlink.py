@@ -18,7 +18,7 @@ _HEADER = struct.Struct("=IHHII")
 
 
 def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The type and body of each message in some bytes."""
+    """Yield the type and body of each netlink message in `data`."""
     at = 0
     while at + _HEADER.size <= len(data):
         length, kind, *_ = _HEADER.unpack_from(data, at)
@@ -27,7 +27,7 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def attributes(data: bytes) -> dict[int, bytes]:
-    """The attributes in some bytes, by type."""
+    """Return the attributes in some bytes, by type."""
     found, at = {}, 0
     while at + ATTRIBUTE.size <= len(data):
         length, kind = ATTRIBUTE.unpack_from(data, at)
@@ -37,19 +37,19 @@ def attributes(data: bytes) -> dict[int, bytes]:
 
 
 def sock_diag() -> socket.socket:
-    """A socket for :func:`request`, about this thread's network namespace."""
+    """Open a socket for :func:`request` in this thread's network namespace."""
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
 
 
 def request(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
-    """The bodies of the answers to a request. After a plain :data:`REQUEST`, take only the first.
+    """Send a request, and yield the body of each answer. After a plain :data:`REQUEST`, read only the first.
 
     :raises OSError: the kernel's error.
     """
     link.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 0, 0) + body)
     while True:
-        for told, answer in messages(link.recv(1 << 16)):
-            if told in (_ERROR, _DONE):
+        for answer_kind, answer in messages(link.recv(1 << 16)):
+            if answer_kind in (_ERROR, _DONE):
                 if code := -struct.unpack_from("=i", answer)[0]:
                     raise OSError(code, f"sock_diag: {os.strerror(code)}")
                 return

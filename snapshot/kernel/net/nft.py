@@ -22,7 +22,7 @@ class NftError(Exception):
 
 
 def network_namespace() -> int:
-    """The inode of this thread's network namespace."""
+    """Return the inode of this thread's network namespace."""
     return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
@@ -46,11 +46,13 @@ class _NftContext:
 
 
 _libraries: dict[tuple[int, int], _NftContext] = {}
-"""By pid and network namespace: a netlink socket serves one of each."""
+"""The contexts by pid and network namespace, since a netlink socket serves only one of each."""
 
 
 def load_library() -> None:
-    """Make this process's later calls of :func:`apply` fast enough for a pause, if the library is here."""
+    """Load libnftables if it is installed, which makes later calls of :func:`apply` fast enough for
+    a pause.
+    """
     if (key := (os.getpid(), network_namespace())) in _libraries:
         return
     # The library exits the process if it can't open this socket.
@@ -71,7 +73,7 @@ def apply(commands: str) -> None:
 
 
 def tables() -> list[tuple[str, str]]:
-    """The family and name of every table; none if nft does not work here."""
+    """Return the family and name of every table; none if nft does not work here."""
     try:
         rows = [line.split() for line in _run("list tables\n").splitlines()]
     except NftError:

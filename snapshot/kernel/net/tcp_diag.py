@@ -34,7 +34,7 @@ _QUEUES_AND_INODE = struct.Struct("=56xII4xI")
 
 
 class TcpState(IntEnum):
-    """include/net/tcp_states.h."""
+    """The TCP states of include/net/tcp_states.h."""
 
     ESTABLISHED = 1
     SYN_SENT = 2
@@ -50,13 +50,13 @@ class TcpState(IntEnum):
 
 
 RECEIVING = (TcpState.ESTABLISHED, TcpState.FIN_WAIT1, TcpState.FIN_WAIT2)
-"""Connected, and the other end's FIN has not arrived."""
+"""The connected states in which the other end's FIN has not arrived."""
 DELIVERING = (TcpState.FIN_WAIT1, TcpState.CLOSING, TcpState.LAST_ACK)
-"""Closed or shut down, and the other end has not acknowledged all of it."""
+"""The states after a close or shutdown in which the other end has not acknowledged everything."""
 
 
 class TcpSocket(NamedTuple):
-    """IPv4 addresses of dual-stack sockets are plain."""
+    """One TCP socket as sock_diag reports it. IPv4-mapped addresses are given as plain IPv4."""
 
     local: Address
     local_port: int
@@ -64,15 +64,17 @@ class TcpSocket(NamedTuple):
     remote_port: int
     state: int
     unread: int
-    """Bytes, and one for a FIN. For a listener: connections in its accept queue."""
+    """Bytes received but not read, plus one for a FIN. For a listener: the connections in its
+    accept queue.
+    """
     unacknowledged: int
-    """Bytes, and one for a FIN."""
+    """Bytes sent but not acknowledged, plus one for a FIN."""
     inode: int
     """0 if it has not been accepted yet, or has been closed."""
 
 
 def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
-    """Those in these states.
+    """Return the TCP sockets that are in one of these states.
 
     :param port: only those with this local port.
     :raises OSError: the kernel lacks CONFIG_INET_TCP_DIAG, which criu needs too.
@@ -103,7 +105,7 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
 
 
 def can_destroy_time_wait() -> bool:
-    """Whether :func:`destroy_closed` works for every state."""
+    """Return whether :func:`destroy_closed` works for every state."""
     with sock_diag() as link:
         nobody = (
             struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE

@@ -1,5 +1,7 @@
-"""The shadow journal, as the controller sees it; the C side is criu_cow_c/base/journal.h and the
-format docs/internals/shadow-journal.md."""
+"""The shadow journal: a shared file in which we request shadows and our plugin in criu records its progress.
+
+The C side is criu_cow_c/journal.h, and docs/internals/shadow-journal.md has the format.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ _ENTRY = struct.Struct("<iiiiiiQQQQ")
 _ENTRY_BYTES = 512
 _THREAD = struct.Struct("<iiiI")
 _THREAD_ROOM = 1 << 17
-"""Threads that the file has room for. Those of a larger job are left as they are."""
+"""How many threads the file has room for. The interrupted system calls of further threads are not
+restarted.
+"""
 _RESTARTED = 1
 _COUNT_AT = 12
 _DECISION_AT = 16
@@ -32,7 +36,8 @@ _U32 = struct.Struct("<I")
 
 
 class TooManyProcessesError(CwError):
-    """The job has grown to {found} processes, more than the {room} that were prepared for; it keeps running.
+    """The job has grown to {found} processes, more than the {room} that the take had made room for; the job
+    keeps running.
 
     Fix: the job keeps growing; take it once it has started its processes.
     """
@@ -62,13 +67,13 @@ class ShadowState(IntEnum):
 
     PENDING = 0
     DIRTY = 1
-    """Its registers, signal mask or text are not the job's own: it must not run."""
+    """The shadow maker has changed the task's registers, signal mask or code, so it must not run."""
     SHADOWED = 2
     FAILED = 3
 
 
 class ShadowStep(IntEnum):
-    """The shadow maker's current or failed step; also names an injected fault."""
+    """The shadow maker's current or failed step. Tests also use it to inject a fault."""
 
     NONE = 0
     PREPARE = 1
@@ -89,7 +94,7 @@ class InjectedShadowFault:
 
 @dataclass(frozen=True, slots=True)
 class ShadowJournalEntry:
-    """What became of one task. Pids are those of its own pid namespace."""
+    """The result of making one task's shadow. Pids are those of the task's own pid namespace."""
 
     pid: int
     state: ShadowState
@@ -106,18 +111,18 @@ class ShadowJournalEntry:
 
 @dataclass(frozen=True, slots=True)
 class PluginStats:
-    """What the library inside criu did, for reports, tests and benchmarks."""
+    """The counters of our plugin inside criu, for reports, tests and benchmarks."""
 
     shadow_seconds: float
-    """From the first to the last shadow."""
+    """The time from the first to the last shadow."""
     smaps_made: int
-    """Lists of mappings that criu got without a page walk."""
+    """How many smaps files the plugin made up for criu without a page walk."""
     smaps_real: int
     scans_answered: int
-    """Page scans answered without a walk."""
+    """How many PAGEMAP_SCAN calls the plugin answered without a page walk."""
     scans_walked: int
     reads_answered: int
-    """The same for reads of the pagemap file, which replace scans before kernel 6.7."""
+    """How many reads of the pagemap file it answered so. They replace scans before kernel 6.7."""
     reads_walked: int
 
 
@@ -157,7 +162,8 @@ class ShadowJournal:
 
         :param threads: (pid, tid) of the threads whose interrupted calls may be restarted, grouped by
             process.
-        :param refuse: an errno: make none, and hold the tasks so that their pages can be copied.
+        :param refuse: if not 0, the plugin makes no shadow, reports this errno, and holds the tasks so that
+            their pages can be copied.
         :raises TooManyProcessesError: there is no room for them.
         """
         if len(ns_pids) > self._room:
@@ -179,7 +185,7 @@ class ShadowJournal:
         return self._at(self._room) + _THREAD.size * index
 
     def restarted_threads(self) -> list[int]:
-        """Threads that restart their system call."""
+        """Return the ids of the threads that the plugin has rewound to restart their system call."""
         count = _U32.unpack_from(self._map, _THREADS_AT)[0]
         found = [_THREAD.unpack_from(self._map, self._thread_at(index)) for index in range(count)]
         return [tid for _, tid, state, _ in found if state == _RESTARTED]

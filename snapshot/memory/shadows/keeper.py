@@ -1,4 +1,4 @@
-"""Keeping shadows: the program that holds them stopped and reports when one dies."""
+"""Driving cw-keeper, the program that holds a take's shadows stopped and reports when one dies."""
 
 from __future__ import annotations
 
@@ -72,8 +72,9 @@ class ShadowKeeper:
             self._changed.notify_all()
 
     def alive(self, pid: int) -> bool:
-        """Whether a shadow is still intact. Call it after the last read: a dead shadow reads as zero bytes
-        without an error."""
+        """Return whether a shadow is still intact. Call it after the last read: a dead shadow reads as zero
+        bytes without an error.
+        """
         with self._changed:
             if pid not in self._alive:
                 return False

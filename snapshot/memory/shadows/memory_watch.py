@@ -53,13 +53,13 @@ class ShadowKilledForMemoryError(CwError):
 
 
 def reserve(at_stop: MemoryGroup) -> int:
-    """Headroom, in bytes, below which the shadows are dropped."""
+    """Return the headroom in bytes below which the shadows are dropped."""
     usual = min(max(at_stop.limit // _RESERVE_PARTS, _LEAST_RESERVE), _LARGEST_RESERVE)
     return min(usual, at_stop.headroom // 2)
 
 
 def wait_seconds(spare: int) -> float:
-    """How long the next check can wait when `spare` bytes are left."""
+    """Return how long the next check can wait when `spare` bytes are left."""
     return min(_LONGEST_WAIT, max(_SHORTEST_WAIT, spare / _FASTEST_WRITER))
 
 
@@ -83,7 +83,7 @@ class MemoryWatch:
         return cgroups.memory_groups(self._folders)
 
     def spare(self) -> int:
-        """Bytes that can still be used before the shadows are dropped."""
+        """Return how many bytes can still be used before the shadows are dropped."""
         return self._tightest()[0]
 
     def _tightest(self) -> tuple[int, MemoryGroup]:
@@ -115,7 +115,9 @@ class MemoryWatch:
             self._thread.join()
 
     def cause(self, error: Exception) -> CwError | None:
-        """Whether memory was the cause of an error in reading the shadows."""
+        """Return the error to report if memory pressure explains `error`, a failure to read the shadows; else
+        None.
+        """
         if killed := killed_since(self._before.values(), self.read_limits()):
             return ShadowKilledForMemoryError(evidence=[*killed, str(error)])
         if self._short is not None:
@@ -124,8 +126,11 @@ class MemoryWatch:
 
 
 def _restore_thread_priority() -> None:
-    """Give all threads of this take the priority of its first one. One that waits for a CPU in the middle of
-    a read holds the memory of a dead shadow (fs/proc/base.c, mem_rw), which the job needs now."""
+    """Give all threads of this take the priority of its main thread.
+
+    A thread that waits for a CPU in the middle of a read holds the memory of a dead shadow (fs/proc/base.c,
+    mem_rw), which the job needs now.
+    """
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
     for name in os.listdir("/proc/self/task"):
         with suppress(OSError):  # it has exited
@@ -134,7 +139,7 @@ def _restore_thread_priority() -> None:
 
 
 def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:
-    """The groups in which the kernel has killed a process meanwhile, as evidence."""
+    """Return the groups in which the kernel has killed a process meanwhile, as evidence."""
     kills = {group.place: group.oom_kills for group in before}
     return [
         f"{group}, {group.oom_kills - kills[group.place]} killed"

@@ -1,4 +1,4 @@
-"""The pages of a tree after `go`, read from the shadows. Shared pages are read only once."""
+"""Reading a tree's pages from its shadows after the pause. Shared pages are read only once."""
 
 from __future__ import annotations
 
@@ -24,22 +24,24 @@ from cw_snapshot.snapshot.memory.shadows.sources import StreamSource
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 
 _LEAST_FREED = 256 << 10
-"""Smaller pieces wait for the shadow's end: each costs a call, and splits a mapping."""
+"""The smallest range that a shadow is asked to free early: each costs a call, and splits a mapping."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeStream:
-    """Something to store: the repository's name for it, its source, the pack it belongs to."""
+    """One stream that a take stores: its name in the snapshot, its source, and the lane whose pack files it
+    goes to.
+    """
 
     name: str
     source: StreamSource
     lane: str
     size: int | None = None
-    """Bytes, for files; None for memory."""
+    """The size in bytes of a file; None for memory."""
 
 
 class ShadowPages:
-    """All pages of a tree whose processes have shadows.
+    """Keeps a tree's shadows alive, and provides their pages as streams.
 
     :param space: inode of the job's pid namespace.
     :param made: pid of the shadow of each process, both inside that namespace.
@@ -62,7 +64,7 @@ class ShadowPages:
         """Of each shrinking shadow before it was read: bytes of its own stream, and its resident bytes."""
         self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
-        """What the shadows cost when they were dropped, or before they began to shrink if that is more."""
+        """The shadows' memory when they were dropped, or before they began to shrink if that is more."""
 
     @property
     def pids(self) -> Mapping[int, int]:
@@ -77,7 +79,8 @@ class ShadowPages:
         *,
         stopped: bool = False,
     ) -> list[TakeStream]:
-        """The pages of every task, and of the families, whose images are written to `folder`.
+        """Return a stream for each task's own pages, and one for the shared pages of each fork family. The
+        families' images are written to `folder`.
 
         :param shrinking: our pids of processes whose shadows free each page once it is read. A family's pages
             are no part of a task's own stream, and stay.
@@ -101,8 +104,11 @@ class ShadowPages:
         return found
 
     def held_bytes(self) -> int | None:
-        """The most that the shadows can still cost, if all of them shrink; None when all are gone. What they
-        have freed is asked of the kernel: the keeper may be behind, or unable to."""
+        """Return the most memory that the shadows can still cost, if all of them shrink; None when all are
+        gone.
+
+        We ask the kernel what they have freed, because cw-keeper may be behind, or unable to free it.
+        """
         alive = set(filter(self._alive, self._shadow))
         held = sum(f.addresses.size * procfs.PAGE_SIZE for f in self.families if alive & f.members.keys())
         for pid in alive:
@@ -119,7 +125,7 @@ class ShadowPages:
                 self._shadows.free(shadow, start, end)
 
     def _read_frames(self, sources: Mapping[int, StreamSource]) -> dict[int, TaskPages]:
-        """The frames of all pages that shadows may share."""
+        """Return the frames of all pages that shadows may share."""
         runs = {pid: one.read_from_process() for pid, one in sources.items() if isinstance(one, ProcessPages)}
         with ExitStack() as stack:
             pagemaps = {pid: stack.enter_context(Pagemap(self._shadow[pid])) for pid in runs}
@@ -170,8 +176,11 @@ def _resident(pid: int) -> int:
 
 
 def _host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
-    """The shadows' pids outside the job's pid namespace. Most are children of its cw-init; if the job has a
-    subreaper of its own, or is pid 1, they may be anywhere below it."""
+    """Return each shadow's pid in our namespace, by the pid of its process in the job's.
+
+    Most are children of the job's cw-init. If the job has a subreaper of its own, or is pid 1, they may be
+    anywhere below it.
+    """
     of = {shadow: pid for pid, shadow in made.items()}
     found = {}
     for shadow in find_shadows():

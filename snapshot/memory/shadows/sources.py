@@ -1,4 +1,4 @@
-"""Sources for the repository that are not a living process: files, and pages copied aside."""
+"""Stream sources that read no living process: files, and pages that were copied during the pause."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ _COPY_BYTES = 1 << 20
 
 
 class StreamSource(Protocol):
-    """What every source here offers; the repository's PageSource, structurally."""
+    """What the repository reads a stream from. It matches storage's `PageSource`, which this package may not
+    import.
+    """
 
     def runs(self) -> Runs: ...
     def read_into(self, start: int, buffer: memoryview) -> None: ...
@@ -24,7 +26,7 @@ class StreamSource(Protocol):
 
 
 class FileBytes:
-    """A file as a source: its bytes from offset 0, the last page padded with zeros.
+    """A stream source that reads a file from offset 0, and pads the last page with zeros.
 
     It is open from the first read to `finish`: a tree of 150 processes has 2000 images.
     """

@@ -1,4 +1,4 @@
-"""Where the pages of one task come from in a take.
+"""Choosing where a take reads the pages of one task.
 
 Most are read from its shadow after the pause. Mappings that a fork does not copy (MADV_DONTFORK,
 MADV_WIPEONFORK, private huge pages of hugetlbfs, which a copy-on-write fault takes away from the shadow) are
@@ -37,7 +37,7 @@ class TaskMemory:
         self._copied: CopiedPages | None = None
 
     def read_while_stopped(self) -> None:
-        """Read what no shadow will have. A take normally reads no other memory in the pause."""
+        """Read the mappings that a fork does not copy. A take normally reads no other memory in the pause."""
         if self._stopped_only:
             self._saved = save_regions(self.member.pid, sorted(self._stopped_only))
 
@@ -51,7 +51,7 @@ class TaskMemory:
         return [span for span in spans if span not in self._stopped_only]
 
     def copy_while_held(self) -> None:
-        """Copy all pages: there is no shadow. The stop lasts as long as that takes."""
+        """Copy all pages of a task that has no shadow. The pause lasts as long as the copy."""
         self._patch_flags(procfs.vm_flags(self.member.pid))
         self._copied = CopiedPages(ProcessPages(self.member.pid, self._forkable(), saved=self._saved))
 
@@ -61,7 +61,7 @@ class TaskMemory:
     def source(
         self, shadow: int, still_valid: Callable[[], bool], release: Callable[[], None]
     ) -> StreamSource:
-        """The pages as they were at the stop.
+        """Return a source of the task's pages as they were at the stop.
 
         :param shadow: pid of its shadow; not used for a copied task.
         :raises ShadowDiedError: it is dead already.

@@ -1,4 +1,5 @@
-"""The flags of mappings: known before the stop, given to criu, corrected from the shadow.
+"""The VmFlags of a job's mappings: read before the pause, given to criu, and corrected from the shadow
+afterwards.
 
 criu needs the VmFlags of /proc/PID/smaps, and the kernel walks all page tables to show them. So they are read
 while the job runs and handed to criu as a table (criu_cow_c/dump/vmflags.h). A mapping may have changed
@@ -36,12 +37,12 @@ _MADVICE = {"dc": 10, "sr": 2, "rr": 1, "dd": 16, "mg": 12, "hg": 14, "nh": 15, 
 (criu/pie/restorer.c)."""
 _STOPPED_ONLY = {"dc", "wf", "ht"}
 _MUST_AGREE = ("gd", "ht")
-"""criu treats such mappings differently while it dumps them."""
+"""The flags that can't be corrected afterwards, because criu dumps such mappings differently."""
 
 
 class MappingChangedError(CwError):
-    """A mapping of the job changed between preflight and the stop in a way that a copy can't follow; the
-    snapshot is lost, but the job keeps running.
+    """A mapping of the job changed between preflight and the stop in a way that its shadow does not reflect;
+    the snapshot is lost, but the job keeps running.
 
     Fix: the job keeps making mappings that a fork does not copy; take it once it has finished starting.
     """
@@ -72,13 +73,15 @@ class MappingInfo:
 
     flags: Flags
     stopped_only: frozenset[tuple[int, int]]
-    """Mappings whose pages a fork does not copy, or not for long (hugetlb)."""
+    """The mappings that must be read during the pause: a fork does not copy them, or not for long
+    (hugetlb).
+    """
     files_written: frozenset[str]
-    """Files that it can change through a shared mapping."""
+    """The files that the process can change through a shared mapping."""
 
 
 def inspect_mappings(pid: int) -> MappingInfo:
-    """Inspect a running process. Slow: walks its page tables."""
+    """Read the mappings of a running process. It is slow, because the kernel walks the page tables."""
     flags = procfs.vm_flags(pid)
     stopped_only = set()
     files = set()

@@ -1,7 +1,7 @@
-"""Restoring a snapshot's families by adoption.
+"""Restoring the pages that forked processes share (a fork family) by staging and remapping them.
 
 Left to criu, a family's pages are written to a tmpfs, read into the parent, and read again and compared one
-by one in every child. Staged, they are written once. criu still restores what can't be adopted.
+by one in every child. Staged, they are written once. criu still restores what can't be remapped.
 """
 
 from __future__ import annotations
@@ -32,16 +32,17 @@ def is_worth_staging(stream: str, size: int) -> bool:
 
 
 class _FamilyMember(NamedTuple):
-    adopted: Ranges
+    remapped: Ranges
     left: Ranges
-    """Its pages of the family that are left to criu."""
+    """The member's shared pages that criu has to restore itself."""
     head: Any
     own: list[Any]
-    """With `head`, its pagemap without the family."""
+    """The entries of the member's pagemap image that are not shared pages."""
 
 
 class StagedFamily:
-    """One family of the images in `folder`, and the PageSink of its `stream`.
+    """A page sink that stages the shared pages of one fork family. `stream` names the family, whose images
+    are in `folder`.
 
     :param to_file: writes to the family's pages image.
     """
@@ -50,11 +51,11 @@ class StagedFamily:
         self._folder = folder
         self._to_file = to_file
         self._owner = 0
-        """Its name in the staging, which is no process's pid."""
+        """The family's key in the staging. It is negative, so that it is no process's pid."""
         self._addresses = Ranges()
         self._members: dict[int, _FamilyMember] = {}
         self.staging: PageStaging | None = None
-        """Without one, everything is left to criu."""
+        """Where pages are staged. If None, criu restores all of them from the images."""
         reachable, spans = direct_fork_parents(images.tasks(folder)), []
         for pid, mm in images.memory_maps(folder).items():
             if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
@@ -75,12 +76,14 @@ class StagedFamily:
             mapped = Ranges.between(*mappings.bounds(vmas))
             self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own)
             spans += vmas
-        self.windows = self._lay_out(spans)
-        self._staged = self._index(Ranges.union([m.adopted for m in self._members.values()]))
+        self.staging_mappings = self._lay_out(spans)
+        self._staged = self._index(Ranges.union([m.remapped for m in self._members.values()]))
         self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
-        """No huge pages: a single shared page would keep one alive beside every member's own pages."""
+        """Return staging mappings for `vmas`. They get no huge pages: a single shared page would keep one
+        alive beside every member's own pages.
+        """
         spans, claimed = [], Ranges()
         for flags in sorted({vma.flags for vma in vmas}):
             mapped = Ranges.between(*mappings.bounds([vma for vma in vmas if vma.flags == flags]))
@@ -107,15 +110,15 @@ class StagedFamily:
         self.staging.write(self._owner, staged)
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Windows and new files are zero already."""
+        """Do nothing: staging mappings and new files are zero already."""
 
     def share_with_members(self) -> None:
         """After the last write, give the members their staged pages and take these out of their pagemaps."""
         if self.staging is None:
             return
-        written = Ranges.union([window.written.all() for window in self.windows])
-        for pid, (adopted, left, head, own) in self._members.items():
-            self.staging.share(pid, self._owner, [(start, end - start) for start, end in adopted & written])
+        written = Ranges.union([mapping.written.all() for mapping in self.staging_mappings])
+        for pid, (remapped, left, head, own) in self._members.items():
+            self.staging.share(pid, self._owner, [(start, end - start) for start, end in remapped & written])
             entries = own + [
                 family_images.pagemap_entry(start, end - start, PE_PARENT) for start, end in left
             ]
@@ -131,7 +134,7 @@ class _StreamIndex:
     addresses: list[int]
 
     def select(self, pieces: Sequence[Piece]) -> Iterator[tuple[int, int, memoryview]]:
-        """(offset, address, bytes) of the parts of `pieces` that lie in the runs."""
+        """Yield (offset, address, bytes) for the parts of `pieces` that lie in the runs."""
         for offset, data in pieces:
             for run in range(bisect_right(self.ends, offset), bisect_left(self.starts, offset + len(data))):
                 first = max(offset, self.starts[run])

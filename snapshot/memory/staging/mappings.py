@@ -1,4 +1,6 @@
-"""Windows: mappings in a restoring criu that each mirror a stretch of one process's addresses."""
+"""Staging mappings: mappings in a restoring criu that each mirror an address range of one process
+of the job.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +24,21 @@ _VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
 """criu/include/image.h."""
 _STRICT_OVERCOMMIT = 2
 _NEWEST_CRIU = (4, 2)
-"""Adoption relies on criu's internals. Raise this when tests/root/test_adoption.py passes with the next."""
+"""Remapping relies on criu's internals. Raise this when tests/root/test_adoption.py passes with the next."""
 
 
 @dataclass(eq=False, slots=True)
 class StagingMapping:
-    """All addresses are the job's."""
+    """A mapping in criu that holds staged pages of the process `owner`. Its addresses are given as the job
+    sees them.
+    """
 
     owner: int
     flags: int
     advice: int
-    """About huge pages, or 0. Like `flags`, it stays with the mappings that are cut from the window."""
+    """MADV_HUGEPAGE, MADV_NOHUGEPAGE or 0. Like `flags`, it is inherited by the mappings that are moved out
+    of this one.
+    """
     start: int
     end: int
     claimed: list[tuple[int, int]] = field(default_factory=list)
@@ -41,7 +47,7 @@ class StagingMapping:
     """What to add to an address to find its page in criu."""
     written: RangeAccumulator = field(default_factory=RangeAccumulator)
     lent: dict[int, Ranges] = field(default_factory=dict)
-    """The pages that other processes have, too."""
+    """The pages that other processes share with the owner, by their pids."""
 
 
 def advice_of(vma: Any) -> int:
@@ -53,12 +59,14 @@ def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
 
 
 def remappable(folder: Path, pid: int, mm: Any) -> list[Any]:
-    """The entries of an mm image that are plain anonymous memory into which criu puts nothing itself."""
+    """Return the entries of an mm image that are plain anonymous memory into which criu puts
+    nothing itself.
+    """
     return plain_anonymous(mm, images.pagemap(folder, pid)[1:])
 
 
 def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
-    """Like :func:`remappable`, given the pagemap entries that criu restores."""
+    """Return the :func:`remappable` entries of an mm image, given the pagemap entries that criu restores."""
     found = [
         v
         for v in mm.vmas
@@ -72,9 +80,11 @@ def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
 
 
 def why_unavailable(criu: Criu) -> str:
-    """What forbids windows here, if anything. They take far more address space than memory."""
+    """Return why this machine or criu can't have staging mappings; empty if it can. They take far more
+    address space than memory.
+    """
     if criu.version[:2] > _NEWEST_CRIU:
-        return f"adoption is not tested with criu {criu.version_text}"
+        return f"remapping is not tested with criu {criu.version_text}"
     if int(Path("/proc/sys/vm/overcommit_memory").read_text()) == _STRICT_OVERCOMMIT:
         return "vm.overcommit_memory is 2"
     for name in ("RLIMIT_AS", "RLIMIT_DATA", "RLIMIT_FSIZE"):
@@ -84,7 +94,7 @@ def why_unavailable(criu: Criu) -> str:
 
 
 def layout_for_tree(folder: Path) -> list[StagingMapping]:
-    """Windows for all processes of a skeleton."""
+    """Return the staging mappings for all processes of a skeleton."""
     found = []
     for pid, mm in images.memory_maps(folder).items():
         found += layout_for_process(
@@ -94,17 +104,21 @@ def layout_for_tree(folder: Path) -> list[StagingMapping]:
 
 
 def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[StagingMapping]:
-    """Windows for (start, end, flags, advice). Similar neighbours share one, because they may yet merge."""
+    """Return staging mappings that cover one process's (start, end, flags, advice). Similar neighbours share
+    one, because they may yet merge.
+    """
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4
     margin = largest // 16 & -huge_page_bytes()
     found = []
     latest: dict[tuple[int, int], StagingMapping] = {}
     for start, end, flags, advice in sorted(mappings):
-        window = latest.get((flags, advice))
-        if window is None or start > window.end or end + margin - window.start > largest:
-            window = latest[flags, advice] = StagingMapping(owner, flags, advice, max(start - margin, 0), end)
-            found.append(window)
-        window.end = end + margin
-        window.claimed.append((start, end))
+        mapping = latest.get((flags, advice))
+        if mapping is None or start > mapping.end or end + margin - mapping.start > largest:
+            mapping = latest[flags, advice] = StagingMapping(
+                owner, flags, advice, max(start - margin, 0), end
+            )
+            found.append(mapping)
+        mapping.end = end + margin
+        mapping.claimed.append((start, end))
     return found

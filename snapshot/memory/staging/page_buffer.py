@@ -1,4 +1,4 @@
-"""Pages that wait in our own memory until their process exists."""
+"""A buffer in our own memory for pages whose process has not been restored yet."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ class PageBuffer:
         self._blocks: dict[int, memoryview] = {}
 
     def view(self, start: int, end: int) -> memoryview:
-        """The bytes from `start` to `end`, or to the next multiple of :data:`BLOCK` if that comes first."""
+        """Return the bytes from `start` to `end`, or to the next multiple of :data:`BLOCK` if that comes
+        first.
+        """
         number, offset = divmod(start, BLOCK)
         if number not in self._blocks:
             block = mmap.mmap(-1, BLOCK, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -42,7 +44,7 @@ class PageBuffer:
         return [(start, self.view(start, end)) for start, end in ranges.split_at(BLOCK)]
 
     def drain(self, ranges: Ranges) -> Iterator[list[Piece]]:
-        """Yield some of the pages, and free all of them on the way."""
+        """Yield the pages in `ranges` block by block, and free the whole buffer on the way."""
         for number, parts in groupby(ranges.split_at(BLOCK), lambda part: part[0] // BLOCK):
             yield [(start, self.view(start, end)) for start, end in parts]
             del self._blocks[number]

@@ -1,10 +1,12 @@
-"""Pages that arrive before their processes are complete (docs/internals/remapping.md).
+"""Staging pages that arrive before their processes are restored (docs/internals/remapping.md).
 
-    until seal()   pages of plain anonymous mappings go into criu's windows, to be adopted
-    until hold()   criu forks, so nothing can be written
-    until fill()   pages of anonymous mappings go straight into the held processes
+Where a page goes depends on when it arrives:
 
-All other pages are kept in our memory, and fill() pours them.
+    until seal()               plain anonymous pages go into criu's staging mappings, to be remapped
+    until attach_processes()   criu forks, so nothing can be written to it
+    until fill()               anonymous pages go straight into the restored processes
+
+All other pages are buffered in our memory, and fill() writes them.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from cw_snapshot.snapshot.memory.staging.page_buffer import BLOCK, PageBuffer
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapFailedError, RemapStep, RemapTable
 
 _PageTarget = StagingMapping | ProcessSink | None
-"""None means that a page is kept."""
+"""Where a page is written. None means our own buffer."""
 
 
 @dataclass(slots=True)
@@ -39,7 +41,7 @@ class _StagedProcess:
     """Where pages go that lie before, between and after the edges."""
     pages: PageBuffer = field(default_factory=PageBuffer)
     kept: RangeAccumulator = field(default_factory=RangeAccumulator)
-    adopted: Ranges = field(default_factory=Ranges)
+    remapped: Ranges = field(default_factory=Ranges)
     direct: RangeAccumulator = field(default_factory=RangeAccumulator)
 
     def route(self, spans: Sequence[tuple[int, int, _PageTarget]]) -> None:
@@ -61,17 +63,17 @@ class _StagedProcess:
 
 
 class PageStaging:
-    """The pages of one tree, by pid in its namespace.
+    """Receives the pages of one tree during its restore. Pids are those of the tree's namespace.
 
-    :param wanted: the windows that `criu` is to make.
+    :param wanted: the staging mappings that `criu` is to create.
     """
 
     def __init__(self, wanted: list[StagingMapping], criu: Criu) -> None:
         self.obstacle = mappings.why_unavailable(criu)
-        """Why pages that could be adopted are poured; empty if they are not."""
+        """Why pages have to be copied instead of remapped; empty if remapping works."""
         self.adopted_bytes = 0
         self.poured_bytes = 0
-        self._windows = [] if self.obstacle else wanted
+        self._mappings = [] if self.obstacle else wanted
         self._processes: dict[int, _StagedProcess] = defaultdict(_StagedProcess)
         self._lock = threading.RLock()
         self._copied = threading.Condition()
@@ -81,32 +83,32 @@ class PageStaging:
         self._files = ExitStack()
         self.table = RemapTable()
         self._files.callback(self.table.close)
-        for w in self._windows:
+        for w in self._mappings:
             self.table.add(RemapStep.WINDOW, 0, w.start, 0, w.end - w.start, w.flags | w.advice << 32)
         self.table.publish()
 
     def attach(self, criu: int) -> None:
-        """Use the windows that the criu with this pid has made from :attr:`table`."""
+        """Start using the staging mappings that the criu with this pid has created from :attr:`table`."""
         self._into = ProcessMemory(criu, writable=True)
         self._files.callback(self._into.close)
         self._from = ProcessMemory(criu)
         self._files.callback(self._from.close)
-        wanted, self._windows = self._windows, []
-        for index, window in enumerate(wanted):
+        wanted, self._mappings = self._mappings, []
+        for index, mapping in enumerate(wanted):
             if address := self.table.target(index):
-                window.shift = address - window.start
-                self._windows.append(window)
+                mapping.shift = address - mapping.start
+                self._mappings.append(mapping)
             else:
-                self.obstacle = f"criu could not map {window.end - window.start} bytes, or can't use clone3"
-        for pid in {window.owner for window in self._windows}:
+                self.obstacle = f"criu could not map {mapping.end - mapping.start} bytes, or can't use clone3"
+        for pid in {mapping.owner for mapping in self._mappings}:
             self._processes[pid].route(
-                [(*span, w) for w in self._windows if w.owner == pid for span in w.claimed]
+                [(*span, w) for w in self._mappings if w.owner == pid for span in w.claimed]
             )
 
     def write(self, ns_pid: int, pieces: Sequence[Piece]) -> None:
         """Stage whole pages, at any time before :meth:`fill`. Thread-safe; a later write of a page wins.
 
-        :raises AdoptionFailedError: criu has died, or the restore is over.
+        :raises RemapFailedError: criu has died, or the restore is over.
         """
         with self._lock:
             self._raise_if_closed()
@@ -131,7 +133,7 @@ class PageStaging:
             raise RemapFailedError(why="the restore has ended")
 
     def _record_write(self, pid: int, target: _PageTarget, pieces: list[Piece]) -> Callable[[], None]:
-        """Record where the pieces go. Returns the copying, which needs no lock."""
+        """Record where the pieces go, and return a function that copies them and needs no lock."""
         process, ranges = self._processes[pid], Ranges.of([(start, len(data)) for start, data in pieces])
         self._unshare(pid, ranges)
         if target is None:
@@ -148,17 +150,17 @@ class PageStaging:
         return lambda: self._into.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:
-        for window in self._windows:
-            if pid in window.lent:
-                window.lent[pid] -= ranges
+        for mapping in self._mappings:
+            if pid in mapping.lent:
+                mapping.lent[pid] -= ranges
 
-    def _read(self, window: StagingMapping, ranges: Ranges) -> Iterator[list[Piece]]:
+    def _read(self, mapping: StagingMapping, ranges: Ranges) -> Iterator[list[Piece]]:
         batch: list[Piece] = []
         size = 0
         for start, end in ranges.split_at(BLOCK):
             data = memoryview(bytearray(end - start))
             try:
-                self._from.read_into(start + window.shift, data)
+                self._from.read_into(start + mapping.shift, data)
             except OSError as error:
                 raise RemapFailedError(why=f"criu's memory: {error.strerror}") from error
             batch.append((start, data))
@@ -169,22 +171,24 @@ class PageStaging:
             yield batch
 
     def _sources(self, pid: int) -> dict[StagingMapping, Ranges]:
-        """The current pages of a process that are in criu."""
-        found = {w: w.lent[pid] for w in self._windows if pid in w.lent}
+        """Return the current pages of a process that are staged in criu, by staging mapping."""
+        found = {w: w.lent[pid] for w in self._mappings if pid in w.lent}
         borrowed = Ranges.union(list(found.values()))
-        found |= {w: w.written.all() - borrowed for w in self._windows if w.owner == pid}
-        return {window: ranges for window, ranges in found.items() if ranges}
+        found |= {w: w.written.all() - borrowed for w in self._mappings if w.owner == pid}
+        return {mapping: ranges for mapping, ranges in found.items() if ranges}
 
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
-        """Give a process some of its parent's pages, as written so far. Adopted ones come back shared."""
+        """Give a process some of its parent's pages, as written so far. Those that are remapped
+        stay shared.
+        """
         with self._lock:
             self._raise_if_closed()
             assert not self._sealed, "share() comes before skeleton()"
             child, left = self._processes[ns_pid], Ranges.of(runs)
             self._unshare(ns_pid, left)
-            for window, pages in self._sources(parent).items():
+            for mapping, pages in self._sources(parent).items():
                 if common := pages & left:
-                    window.lent[ns_pid] = window.lent.get(ns_pid, Ranges()) | common
+                    mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
                     child.kept = RangeAccumulator(child.kept.all() - common)
                     left -= common
             self.write(ns_pid, self._processes[parent].pages.pieces(left))
@@ -198,28 +202,30 @@ class PageStaging:
             yield
 
     def seal(self, folder: Path, layouts: Mapping[int, ProcessLayout]) -> None:
-        """Right before criu's request, arrange for the processes of the final images to adopt their pages."""
+        """Plan how the processes of the final images remap their pages. Call it right before the restore
+        request.
+        """
         with self._exclusive():
             self._sealed = True
             for process in self._processes.values():
                 process.route([])
             sources = {pid: self._sources(pid) for pid in layouts}
-            adopted = {}
-            if self._windows:
-                adopted = remap_plan.plan_remap(folder, self.table, self._into.pid, layouts, sources)
+            remapped = {}
+            if self._mappings:
+                remapped = remap_plan.plan_remap(folder, self.table, self._into.pid, layouts, sources)
             for pid, (layout, _) in layouts.items():
-                process, mapped = self._processes[pid], adopted.get(pid, Ranges())
-                process.adopted = Ranges.union(list(sources[pid].values())) & mapped
+                process, mapped = self._processes[pid], remapped.get(pid, Ranges())
+                process.remapped = Ranges.union(list(sources[pid].values())) & mapped
                 others = private_ranges(layout) - mapped
-                for window, pages in sources[pid].items():
-                    for pieces in self._read(window, pages & others):
+                for mapping, pages in sources[pid].items():
+                    for pieces in self._read(mapping, pages & others):
                         self.write(pid, pieces)
-            self._windows = []
+            self._mappings = []
 
     def attach_processes(self, sinks: Mapping[int, ProcessSink]) -> None:
-        """criu holds the restored processes.
+        """Write further pages straight into the restored processes, which criu now holds.
 
-        :raises AdoptionFailedError: one lacks its pages.
+        :raises RemapFailedError: one lacks its pages.
         """
         self.table.check(complete=True)
         with self._lock:
@@ -230,7 +236,8 @@ class PageStaging:
                 self._processes[pid].route([(start, end, sink) for start, end in anonymous])
 
     def fill(self, runs: Mapping[int, Runs] | None) -> None:
-        """After the last write, pour what was kept.
+        """Write the buffered pages into the processes, and zero staged pages that they no longer have. Call
+        it after the last :meth:`write`.
 
         :param runs: by pid, the pages that the processes have in the end; all others read as if they had
             never been staged. None wants every staged page that lies in a private mapping.
@@ -239,14 +246,14 @@ class PageStaging:
             process = self._processes[pid]
             wanted = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
             direct = process.direct.all()
-            poured = (process.kept.all() | direct) & wanted
-            for pieces in process.pages.drain(poured - direct):
+            copied = (process.kept.all() | direct) & wanted
+            for pieces in process.pages.drain(copied - direct):
                 sink.write(pieces)
-            if stale := (process.adopted | direct) - wanted:
+            if stale := (process.remapped | direct) - wanted:
                 zeros = memoryview(bytearray(BLOCK))
                 sink.write([(start, zeros[: end - start]) for start, end in stale.split_at(BLOCK)])
-            self.poured_bytes += poured.bytes
-            self.adopted_bytes += ((process.adopted & wanted) - poured).bytes
+            self.poured_bytes += copied.bytes
+            self.adopted_bytes += ((process.remapped & wanted) - copied).bytes
         self.close()
 
     def close(self) -> None:

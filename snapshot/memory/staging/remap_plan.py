@@ -1,4 +1,5 @@
-"""Deciding which mappings of the final skeleton are cut from which window, and marking them in the images.
+"""Planning which mappings of the restored processes are moved out of which staging mapping, and marking them
+in criu's images.
 
 docs/internals/remapping.md lists the behaviour of criu that this relies on.
 """
@@ -20,7 +21,7 @@ from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping, advice_
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapStep, RemapTable, huge_page_bytes
 
 StagedPages = Mapping[StagingMapping, Ranges]
-"""Where the pages of one process are; each page is in one window only."""
+"""The pages that one process has in each staging mapping. Each page is in only one."""
 
 _SHARED_WEIGHT = 8
 """Copying a process's own page costs time once; copying a shared one costs memory for good."""
@@ -34,14 +35,14 @@ def plan_remap(
     layouts: Mapping[int, ProcessLayout],
     sources: Mapping[int, StagedPages],
 ) -> dict[int, Ranges]:
-    """Publish the steps and edit the mm images, which only criu may read afterwards.
+    """Publish the remap steps and edit the mm images, which only criu may read afterwards.
 
-    :param criu: its pid.
+    :param criu: the pid of the restoring criu.
     :returns: by pid, the mappings that will have their pages from `sources`, and no others.
     """
     parents = direct_fork_parents(images.tasks(folder))
     areas = _premap_areas(criu, layouts)
-    adopted = {}
+    remapped = {}
     needs: dict[int, set[StagingMapping]] = defaultdict(set)
     moves: Counter[int] = Counter()
     for pid, mm in images.memory_maps(folder).items():
@@ -49,8 +50,8 @@ def plan_remap(
             continue
         if chosen := _choose_mappings(pid, remappable(folder, pid, mm), sources[pid]):
             rseq = Ranges.of([(kept.start, kept.size) for kept in layouts[pid][1]])
-            adopted[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
-            _mark_for_remap(table, pid, mm, {vma.start: window for vma, window in chosen})
+            remapped[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
+            _mark_for_remap(table, pid, mm, {vma.start: mapping for vma, mapping in chosen})
             images.store(folder / f"mm-{pid}.img", [mm])
             needs[pid], moves[pid] = set(sources[pid]), len(chosen)
     children = Counter(parents.values())
@@ -58,15 +59,19 @@ def plan_remap(
         needs[parent] |= needs[pid]
         start, size = areas[pid] if moves[pid] else (0, 0)
         table.add(RemapStep.TASK, pid, parent, start, size, 1 + moves[pid] + children[pid])  # 1: its own fork
-        for window in needs[pid]:
-            table.add(RemapStep.PASS, pid, window.start + window.shift, 0, window.end - window.start)
+        for mapping in needs[pid]:
+            table.add(RemapStep.PASS, pid, mapping.start + mapping.shift, 0, mapping.end - mapping.start)
     table.publish()
-    return adopted
+    return remapped
 
 
 def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
-    """The parent of each task that descends from criu without a detour, parents first. A helper forks those
-    children of the root that are in somebody else's session (criu/pstree.c, prepare_pstree_ids)."""
+    """Return the parent of each task that criu's own tasks fork directly, parents first. Only these inherit
+    staged pages.
+
+    A helper of criu's forks those children of the root that are in another process's session (criu/pstree.c,
+    prepare_pstree_ids).
+    """
     root, *others = tasks
     parents = {root.ns_pid: 0}
     for task in others:
@@ -76,7 +81,9 @@ def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
 
 
 def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, tuple[int, int]]:
-    """(start, bytes) for each process that fits, far from the mappings of criu and of all processes."""
+    """Return (start, bytes) of a free address range in which each process that fits can premap its memory,
+    far from all mappings.
+    """
     spans = [(v.start, v.end) for vmas, _ in layouts.values() for v in vmas]
     spans += [(m.start, m.end) for m in procfs.mappings(criu)]
     used = Ranges.of([(0, 1), *((start, end - start) for start, end in spans if end < _KERNEL_SPACE)])
@@ -93,20 +100,22 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
 
 
 def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
-    """Pair each mapping with the window that saves the most copying, if it fits into one."""
+    """Pair each of a process's mappings with the staging mapping that saves the most copying, if it fits into
+    one.
+    """
     starts, ends = bounds(vmas)
     flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
-    windows = list(sources)
-    worth = np.zeros((len(windows), len(vmas)), np.int64)
-    for row, window in zip(worth, windows, strict=True):
-        fits = (window.start <= starts) & (ends <= window.end) & (flags == window.flags)
-        if window.advice:  # criu can add advice, but nobody can take it back
-            fits &= advice == window.advice
+    candidates = list(sources)
+    worth = np.zeros((len(candidates), len(vmas)), np.int64)
+    for row, mapping in zip(worth, candidates, strict=True):
+        fits = (mapping.start <= starts) & (ends <= mapping.end) & (flags == mapping.flags)
+        if mapping.advice:  # criu can add advice, but nobody can take it back
+            fits &= advice == mapping.advice
         row[:] = (
-            fits * sources[window].bytes_in(starts, ends) * (1 if window.owner == pid else _SHARED_WEIGHT)
+            fits * sources[mapping].bytes_in(starts, ends) * (1 if mapping.owner == pid else _SHARED_WEIGHT)
         )
     best = worth.argmax(axis=0)
-    return [(vmas[index], windows[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
+    return [(vmas[index], candidates[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
 
 
 def _add_fixup_steps(
@@ -114,23 +123,25 @@ def _add_fixup_steps(
 ) -> Ranges:
     """Add the steps that give the chosen mappings exactly the process's pages. Returns the mappings."""
     done = []
-    for window, own in sources.items():
-        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is window]))
-        table.add_each(RemapStep.DROP, pid, (window.written.all() & mapped) - own, 0, window.shift)
+    for mapping, own in sources.items():
+        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is mapping]))
+        table.add_each(RemapStep.DROP, pid, (mapping.written.all() & mapped) - own, 0, mapping.shift)
         for other, pages in sources.items():
-            if other is not window:
-                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, window.shift)
+            if other is not mapping:
+                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, mapping.shift)
         # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
-        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, window.shift)
+        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, mapping.shift)
         done.append(mapped)
     return Ranges.union(done)
 
 
 def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, StagingMapping]) -> None:
-    """Make criu premap the mappings that start at `homes`, by calls that our library recognises."""
+    """Edit an mm image so that criu premaps the mappings in `homes`, with mmap calls that our library
+    recognizes.
+    """
     entries = []
     for vma in mm.vmas:
-        if (window := homes.get(vma.start)) is None:
+        if (mapping := homes.get(vma.start)) is None:
             entries.append(vma)
             continue
         size = vma.end - vma.start
@@ -138,7 +149,7 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
         if pad:
             entries += _marked_entries(vma, pad, 0, table.add(RemapStep.PAD, pid, vma.start, 0, pad))
         entries += _marked_entries(
-            vma, size, vma.madv, table.add(RemapStep.MOVE, pid, vma.start + window.shift, 0, size, pad)
+            vma, size, vma.madv, table.add(RemapStep.MOVE, pid, vma.start + mapping.shift, 0, size, pad)
         )
     before = len(mm.vmas)
     mm.vmas.extend(entries)
@@ -146,9 +157,12 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
 
 
 def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
-    """criu premaps a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
+    """Return the two image entries that make criu premap a mapping through our library.
+
+    criu premaps a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
     vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no entry of the parent
-    (check_cow_vmas), and mmap fails unless our library answers."""
+    (check_cow_vmas), and mmap fails unless our library answers.
+    """
     entry, flags = type(vma), images.MAP_PRIVATE | images.MAP_GROWSDOWN
     both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}
     return [

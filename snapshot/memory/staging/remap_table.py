@@ -25,7 +25,7 @@ _MOST_ROWS = 1 << 24
 
 
 class RemapFailedError(CwError):
-    """The restored processes could not take over the memory that was sent ahead: {why}. They never ran.
+    """The restored processes could not take over their pre-copied memory: {why}. They never ran.
 
     Fix: check that the machine has enough memory; if it has, report it with criu's log.
     """
@@ -35,33 +35,37 @@ class RemapFailedError(CwError):
 
 
 class RemapStep(IntEnum):
-    """Addresses are criu's unless they are called the job's."""
+    """The kinds of steps in the table. Addresses are in criu's address space unless they are called the
+    job's.
+    """
 
     WINDOW = 1
-    """Map `bytes`, aligned like the job's `from`; answer in `to`. `detail` is flags | advice << 32."""
+    """Create a staging mapping of `bytes`, aligned like the job's `from`, and put its address in `to`.
+    `detail` is flags | advice << 32.
+    """
     TASK = 2
     """`pid` is a child of `from` and premaps within `bytes` at `to`. It waits for `detail` events."""
     PASS = 3
-    """`pid` inherits the window at `from`."""
+    """`pid` inherits the staging mapping at `from`."""
     DROP = 4
     COPY = 5
     ZERO = 6
     PAD = 7
-    """Room to align the next step's mapping, which starts at the job's `from`."""
+    """Reserve room to align the next step's mapping, which starts at the job's `from`."""
     MOVE = 8
     """Move a mapping to where criu premaps it. `detail` is the size of its PAD."""
 
 
 @cache
 def huge_page_bytes() -> int:
-    """The alignment that lets mremap(2) move huge pages and whole page tables."""
+    """Return the alignment that lets mremap(2) move huge pages and whole page tables."""
     with suppress(OSError):
         return int(Path("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size").read_text())
     return PAGE_SIZE * (PAGE_SIZE // 8)
 
 
 class RemapTable:
-    """Steps take effect at :meth:`publish`."""
+    """Writes the table of steps. Our library in criu sees new steps only after :meth:`publish`."""
 
     def __init__(self) -> None:
         self.fd = os.memfd_create("cw-adopt")
@@ -72,7 +76,7 @@ class RemapTable:
         os.close(self.fd)
 
     def add(self, kind: RemapStep, pid: int, source: int, target: int, size: int, detail: int = 0) -> int:
-        """Returns the step's index."""
+        """Append a step and return its index."""
         self._waiting.append((kind, pid, source, target, size, detail))
         self._tasks += kind is RemapStep.TASK
         self._count += 1
@@ -103,11 +107,13 @@ class RemapTable:
         return list(memoryview(os.pread(self.fd, _ROW_BYTES, number * _ROW_BYTES)).cast("q"))
 
     def target(self, index: int) -> int:
-        """The `to` of a step."""
+        """Return the `to` column of a step."""
         return self._row(1 + index)[3]
 
     def check(self, *, complete: bool) -> None:
-        """:raises AdoptionFailedError: a step failed or, with `complete`, was not carried out."""
+        """Raise :class:`RemapFailedError` if a step failed or, with `complete`, if a task has not finished
+        its steps.
+        """
         _, _, settled, failed, error, _ = self._row(0)
         if failed:
             kind, pid, _, _, size, _ = self._row(failed)
