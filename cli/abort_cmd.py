@@ -26,11 +26,11 @@ from cw_snapshot.errors import ExitCode
 @settings_options()
 @click.argument("operation", metavar="OP")
 def abort_command(context: CommandContext, operation: str) -> None:
-    """Abort a running take, restore or move and wait for it to end.
+    """Abort a running take, restore or migration and wait for it to end.
 
-    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or move
-    the job keeps running. An aborted restore kills what it started, on all nodes. The operation's command
-    receives SIGTERM and exits as if you had sent the signal from a terminal.
+    OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or
+    migration the job keeps running. An aborted restore kills what it started, on all nodes. The operation's
+    command receives SIGTERM and exits as if you had sent the signal from a terminal.
     """
     context.store()
     folder = find_operation(context.settings.state_dir, operation)
@@ -40,6 +40,6 @@ def abort_command(context: CommandContext, operation: str) -> None:
         "operation": folder.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "phase", "message")},
     }
-    outcome = describe_outcome(record)
-    text = f"{folder.name} of job {record['job']} was given up in phase {record['phase']}: {outcome}"
+    text = f"{folder.name} of job {record['job']} was aborted in phase {record['phase']}"
+    text += f": {describe_outcome(record)}"
     context.emit("abort", document, lambda: click.echo(text))

@@ -16,7 +16,7 @@ _file = GivenPath()
 
 
 @command("agent", ExitCode.REFUSED)
-@settings_options("threads", "limit_memory")
+@settings_options("threads", "limit_memory", "cluster")
 @click.option("--node", help="This node's name in the cluster and in its certificate.")
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
 @click.option("--authority", type=_file, help="The cluster's CA certificate.")

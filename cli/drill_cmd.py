@@ -14,11 +14,11 @@ from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
 _INSIDE = "CW_SNAPSHOT_DRILL"
-"""Set once the command has re-executed itself in isolation."""
+"""The variable that is set once the command has re-executed itself in its own namespaces."""
 
 
 def parse_run_for(text: str) -> timedelta:
-    """The value of --for."""
+    """Parse the value of --for."""
     try:
         return parse_duration(text)
     except ValueError as error:

@@ -12,7 +12,7 @@ import signal
 import sys
 
 _INTERRUPTED = 4
-"""ExitCode.ABORTED, which is not imported yet."""
+"""The value of ExitCode.ABORTED, which can't be imported this early."""
 
 
 def _open_closed_streams() -> None:

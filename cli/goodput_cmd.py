@@ -1,21 +1,59 @@
-"""What `policy explain --goodput` prints."""
+"""`cw-snapshot goodput`: simulate what failures cost a fleet."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table
-from cw_snapshot.coordinator.goodput.examples import EXAMPLES
-from cw_snapshot.coordinator.goodput.inputs import GoodputInputs, read_inputs
-from cw_snapshot.coordinator.goodput.models import StrategyResult, best_strategies, compare_strategies
+from cw_snapshot.errors import UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.goodput.inputs import GoodputInputs
+    from cw_snapshot.coordinator.goodput.models import StrategyResult
+
+EXAMPLE_NAMES = ("fleet", "hourly", "gold", "silver")
 
 
-def explain_goodput(context: CommandContext, file: Path | None, example: str, *, print_inputs: bool) -> None:
-    """Compare the strategies for a file's inputs, or else an example's; or only print those."""
+@command("goodput")
+@settings_options()
+@click.option(
+    "--example",
+    type=click.Choice(EXAMPLE_NAMES),
+    help="Use built-in inputs (fleet). The others reproduce published comparisons.",
+)
+@click.option("--print-inputs", is_flag=True, help="Only print the inputs, as a file to edit.")
+@click.argument("file", type=GivenPath(), required=False)
+def goodput_command(
+    context: CommandContext, example: str | None, print_inputs: bool, file: Path | None
+) -> None:
+    """Simulate what failures cost a fleet with snapshots, migration, the job's own checkpoints, or a mix.
+
+    FILE holds the inputs (docs/guides/goodput.md). The command needs no root, policy or repository.
+
+    \b
+    cw-snapshot goodput --print-inputs >fleet.yaml
+    cw-snapshot goodput fleet.yaml
+    """
+    explain_goodput(context, file, example, print_inputs=print_inputs)
+
+
+def explain_goodput(
+    context: CommandContext, file: Path | None, example: str | None, *, print_inputs: bool
+) -> None:
+    """Compare the strategies for the inputs in `file` or `example`, or only print these inputs."""
+    from cw_snapshot.coordinator.goodput.examples import EXAMPLES
+    from cw_snapshot.coordinator.goodput.inputs import GoodputInputs, read_inputs
+    from cw_snapshot.coordinator.goodput.models import best_strategies, compare_strategies
+
+    if file and example:
+        raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")
+    example = example or "fleet"
     inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
     given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
     if print_inputs:
@@ -29,11 +67,11 @@ def explain_goodput(context: CommandContext, file: Path | None, example: str, *,
         "published": [asdict(published) for published in inputs.published()],
         "notes": _notes(inputs),
     }
-    context.answer("goodput", document, lambda: _print(inputs, results))
+    context.answer("goodput", document, lambda: _print(inputs, results, best_strategies(results)))
 
 
 def _notes(inputs: GoodputInputs) -> list[str]:
-    notes = ["cw-snapshot has not been measured on GPUs, and moves GPU jobs only by take and restore"]
+    notes = ["cw-snapshot has not been measured on GPUs, and migrates GPU jobs only by take and restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
     if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
@@ -45,7 +83,7 @@ def _notes(inputs: GoodputInputs) -> list[str]:
     return notes
 
 
-def _print(inputs: GoodputInputs, results: list[StrategyResult]) -> None:
+def _print(inputs: GoodputInputs, results: list[StrategyResult], cheapest: list[str]) -> None:
     given = [(name, i.value, i.origin, i.source) for name, i in inputs.values.items()]
     print_table(("INPUT", "VALUE", "ORIGIN", "SOURCE"), given)
     click.echo()
@@ -55,7 +93,7 @@ def _print(inputs: GoodputInputs, results: list[StrategyResult]) -> None:
     if split := [(r.strategy, r.simulated.parts) for r in results if r.simulated]:
         rows = [(name, *map(_percent, parts.values())) for name, parts in split]
         print_table(("SIMULATED LOSS OF", *map(str.upper, split[0][1])), rows)
-        best, *close = best_strategies(results)
+        best, *close = cheapest
         click.echo(f"\nloses least: {best}" + (f"; too close to call: {', '.join(close)}" if close else ""))
     else:
         click.echo("every strategy loses over 90%")

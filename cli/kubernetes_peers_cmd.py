@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from cw_snapshot.cli.base.command import command, note
+from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode
 
@@ -24,8 +25,13 @@ _NAME = r"[a-z0-9][a-z0-9.-]{0,252}"
 )
 @click.option("--service", required=True, metavar="NAMESPACE/NAME", help="The Service of the agents' pods.")
 @click.option("--join", metavar="NODE", help="Issue this node's certificates, write the file once, and exit.")
-@click.option(
-    "--authority", type=GivenPath(), metavar="DIR", help="With --join: has the CA's tls.crt and tls.key."
+@renamed_option(
+    "--authority-dir",
+    "authority",
+    formerly="--authority",
+    type=GivenPath(),
+    metavar="DIR",
+    help="With --join: the folder with the CA's tls.crt and tls.key.",
 )
 @click.argument("folder", type=GivenPath())
 def kubernetes_peers_command(service: str, join: str | None, authority: Path | None, folder: Path) -> None:
@@ -43,7 +49,7 @@ def kubernetes_peers_command(service: str, join: str | None, authority: Path | N
     if join is not None and not re.fullmatch(_NAME, join):
         raise click.BadParameter(f"{join!r} is not a node's name", param_hint="--join")
     if (join is None) != (authority is None):
-        raise click.UsageError("Give both --join and --authority, or neither.")
+        raise click.UsageError("Give both --join and --authority-dir, or neither.")
     namespace, name = service.split("/")
     peers = ClusterFileWriter(KubernetesApi.in_cluster(), namespace, name, folder)
     if join is None or authority is None:

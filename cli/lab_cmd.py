@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
+from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.coordinator.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.state import require_root
@@ -19,7 +21,7 @@ from cw_snapshot.lab.labs import Lab
 
 
 def _usual_lab() -> str:
-    """The lab whose cluster file CW_SNAPSHOT_CLUSTER names (see `lab up`), or else `lab`."""
+    """Return the lab whose cluster file CW_SNAPSHOT_CLUSTER names (see `lab up`), or else `lab`."""
     folder = absolute(os.environ.get("CW_SNAPSHOT_CLUSTER", "")).parent
     return folder.name if folder.parent == labs.FOLDER else "lab"
 
@@ -34,7 +36,7 @@ def lab_command() -> None:
     """A virtual cluster on this machine: namespaces as nodes, with links that can be cut.
 
     \b
-    cw-snapshot lab up --nodes 4 --nics 2
+    cw-snapshot lab up --node-count 4 --nic-count 2
     cw-snapshot lab exec n1 -- ping -c 1 n2
     cw-snapshot lab cut n1 eth0
     cw-snapshot lab down
@@ -44,8 +46,22 @@ def lab_command() -> None:
 @command("up", ExitCode.REFUSED)
 @settings_options()
 @_lab_option
-@click.option("--nodes", default=2, show_default=True, help="How many nodes: n1, n2, …")
-@click.option("--nics", default=2, show_default=True, help="NICs of each node: eth0, eth1, …")
+@renamed_option(
+    "--node-count",
+    "nodes",
+    formerly="--nodes",
+    default=2,
+    show_default=True,
+    help="How many nodes: n1, n2, …",
+)
+@renamed_option(
+    "--nic-count",
+    "nics",
+    formerly="--nics",
+    default=2,
+    show_default=True,
+    help="NICs of each node: eth0, eth1, …",
+)
 def up_command(context: CommandContext, name: str, nodes: int, nics: int) -> None:
     """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
@@ -114,13 +130,13 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {how}"))
 
 
-@command("mend", ExitCode.NOT_FOUND)
+@command("reconnect", ExitCode.NOT_FOUND)
 @settings_options()
 @_lab_option
 @click.argument("node")
 @click.argument("nic")
-def mend_command(context: CommandContext, name: str, node: str, nic: str) -> None:
-    """Undo a cut."""
+def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -> None:
+    """Reconnect a NIC whose link was cut."""
     require_root()
     lab = labs.find(name)
     network.repair(lab.plan, lab.node(node), nic)
@@ -244,7 +260,7 @@ for _command in (
     down_command,
     exec_command,
     cut_command,
-    mend_command,
+    reconnect_command,
     kill_command,
     revive_command,
     drain_command,
@@ -252,3 +268,7 @@ for _command in (
     rejoin_command,
 ):
     lab_command.add_command(_command)
+
+_mend = copy(reconnect_command)  # its former name
+_mend.hidden = True
+lab_command.add_command(_mend, "mend")

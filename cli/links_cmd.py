@@ -1,62 +1,57 @@
-"""`cw-snapshot links`: the links that a job uses, whom it waits for, and a test of links."""
+"""`cw-snapshot links`: show the network links that a job uses, and what it waits for."""
 
 from __future__ import annotations
 
 import sys
 import time
 from collections.abc import Mapping
-from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.streams import nobody_reads
-from cw_snapshot.cli.base.tables import print_table, size_text
-from cw_snapshot.cli.links_report import print_test, verdict_lines
+from cw_snapshot.cli.base.tables import print_table, printable, size_text
+from cw_snapshot.cli.network_cmd import link_test_options, parse_seconds, print_plugin_path, run_network_test
 from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler, unknown
+from cw_snapshot.coordinator.jobs.handle import LOCAL_NODE
+from cw_snapshot.coordinator.jobs.lookup import find_job
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
-from cw_snapshot.coordinator.settings import parse_duration
-from cw_snapshot.errors import CwError, ExitCode, UsageError
-from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
+from cw_snapshot.errors import ExitCode, UsageError
 
 _PERIOD = 1.0
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
-_NICS = "^docker,virbr"
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
-"""The options that belong to only one use of the command."""
-_MEANINGS = {
-    ExitCode.REFUSED: "the test does not fit into --within, or the nodes share no network",
-    ExitCode.ABORTED: "an agent does not answer in time",
-    ExitCode.NOT_FOUND: "no such job or node",
-    ExitCode.WARNINGS: "--test found a slow link",
-    ExitCode.FAILURES: "--test found a dead link",
-}
+"""The options that belong to only one use of the command. `--test` is the former `network test`."""
 
 
-def _seconds(text: str) -> float:
-    return parse_duration(text, timedelta(days=1)).total_seconds()
-
-
-_duration = partial(click.option, type=_seconds, metavar="DURATION", default="60s")
-
-
-@command("links", *_MEANINGS, meanings=_MEANINGS)
-@settings_options()
+@command(
+    "links",
+    ExitCode.ABORTED,
+    ExitCode.NOT_FOUND,
+    meanings={
+        ExitCode.ABORTED: "an agent does not answer in time",
+        ExitCode.NOT_FOUND: "no such job or node",
+    },
+    hidden_codes=(ExitCode.REFUSED, ExitCode.WARNINGS, ExitCode.FAILURES),
+)
+@settings_options("cluster")
 @click.option("--watch", "-w", is_flag=True, help="Refresh every second until interrupted.")
-@_duration("--last", help="How far to look back for a slow rank, node or link (60s).")
-@click.option("--plugin", is_flag=True, help="Only print where the plugin is, for NCCL_NET_PLUGIN.")
-@click.option("--profiler", is_flag=True, help="Only print where the profiler is, for NCCL_PROFILER_PLUGIN.")
-@click.option("--test", is_flag=True, help="Send between all pairs of NICs, and name the bad links.")
-@click.option("--nodes", type=NodeNames(), help="The nodes to test.")
-@click.option("--nics", metavar="NAMES", default=_NICS, help=f"The NICs to test, in NCCL's syntax ({_NICS}).")
-@_duration("--within", help="The most time that the test may take (60s).")
-@click.option("--factor", metavar="N", default=2.0, help="Name links N times slower than the others (2).")
-@click.argument("job", required=False)
+@click.option(
+    "--last",
+    type=parse_seconds,
+    metavar="DURATION",
+    default="60s",
+    help="How far to look back for a slow rank, node or link (60s).",
+)
+@click.option("--plugin", is_flag=True, hidden=True)
+@click.option("--profiler", is_flag=True, hidden=True)
+@click.option("--test", is_flag=True, hidden=True)
+@link_test_options(hidden=True)
+@click.argument("job", cls=UsuallyRequired, required=False)
 def links_command(
     context: CommandContext,
     watch: bool,
@@ -65,42 +60,28 @@ def links_command(
     profiler: bool,
     test: bool,
     job: str | None,
-    **how: Any,
+    **test_options: Any,
 ) -> int:
-    """Show the links of JOB, and the rank, node or link that it waits for. Or test links before a job starts.
+    """Show the network links of JOB, and the rank, node or link that it waits for.
 
-    JOB must use our net plugin for NCCL (docs/guides/network.md), our profiler plugin
-    (docs/guides/network.md), or both.
-    --test needs only the agents, and saturates the links.
+    JOB must use our net plugin for NCCL, our profiler plugin, or both (docs/guides/network.md).
+    `network test` tests links without a job.
     """
-    if sum((plugin or job is not None, profiler, test)) != 1:
-        raise UsageError(what="name a job, or give one of --test, --plugin and --profiler")
+    if not (plugin or profiler or test or job is not None):
+        raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
+    if sum((plugin or job is not None, profiler, test)) > 1:
+        raise UsageError(what="give only one of JOB, --test, --plugin and --profiler")
     other = "JOB" if test else "--test"
     for name in _MODES[other]:
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise UsageError(what=f"--{name} goes only with {other}")
+            raise UsageError(what=f"--{name} goes only with {other if test else '`network test`'}")
     if test:
-        return _test(context, **how)
+        return run_network_test(context, **test_options)
     if plugin or job is None:
-        path = str(net_plugin() if plugin else profiler_plugin())
-        context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
+        print_plugin_path(context, profiler=profiler)
     else:
         _show(context, job, watch, last)
     return 0
-
-
-def _test(context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float) -> int:
-    from cw_snapshot.coordinator.diagnostics.link_test import run_link_test
-
-    if nodes is None or len(nodes) < 2:
-        raise UsageError(what="--test needs at least two nodes: give --nodes A,B")
-    if not factor > 1:
-        raise UsageError(what="--factor must be more than 1")
-    report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
-    for message in report.notes:
-        note(message)
-    context.emit("links-test", report.to_json(), lambda: print_test(report))
-    return int(report.exit_code)
 
 
 def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
@@ -132,25 +113,8 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
 
 
 def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[str]]:
-    """The links of all ranks, and why those of some are not known."""
-    from cw_snapshot.coordinator.cluster.agents import ask_all
-
-    cluster_job = context.store().on_nodes(job)
-    processes: dict[str, list[dict[str, Any]]] = {}
-    silent = []
-    if cluster_job is None:
-        processes["-"] = nic_usage.of_processes(context.store().running(job).root_pid)
-    else:
-        with context.cluster().connect(cluster_job.nodes) as clients:
-            trees = dict(enumerate(cluster_job.nodes))
-            answers = ask_all({tree: partial(clients[node].links, job, tree) for tree, node in trees.items()})
-        for tree, answer in answers.items():
-            if isinstance(answer, CwError):
-                silent.append(answer.message)
-            else:
-                processes.setdefault(trees[tree], []).extend(answer)
-        if len(silent) == len(trees):
-            raise next(answer for answer in answers.values() if isinstance(answer, CwError))
+    """Return the links of all ranks, and a message for each node or process that did not answer."""
+    processes, silent = find_job(job, context.job_environment()).link_counters()
     silent += [process["silent"] for found in processes.values() for process in found if "silent" in process]
     uses = [
         use for node, found in processes.items() for process in found for use in nic_usage.uses(node, process)
@@ -159,14 +123,9 @@ def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[
 
 
 def _find_straggler(context: CommandContext, job: str, seconds: float, silent: list[str]) -> Straggler:
-    from cw_snapshot.coordinator.diagnostics.stragglers import recent_straggler, straggler_of
-    from cw_snapshot.coordinator.node.monitoring import wait_times
-
     if silent:
         return unknown("a part of the job does not answer")
-    if cluster_job := context.store().on_nodes(job):
-        return recent_straggler(cluster_job, context.cluster(), seconds)
-    return straggler_of([("-", wait_times.of_processes(context.store().running(job).root_pid, seconds))])
+    return find_job(job, context.job_environment()).straggler(seconds)
 
 
 def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
@@ -197,4 +156,15 @@ def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verd
             )
         )
     print_table(_HEADS, rows)
-    click.echo("\n".join(["", *verdict_lines(verdict)]))
+    click.echo("\n".join(["", *_straggler_lines(verdict)]))
+
+
+def _straggler_lines(verdict: Straggler) -> list[str]:
+    who = {
+        "rank": f"rank {verdict.rank}" + ("" if verdict.node == LOCAL_NODE else f" on {verdict.node}"),
+        "node": f"node {verdict.node}",
+        "link": f"link {verdict.link}",
+        "none": "nobody",
+        "unknown": "unknown",
+    }[verdict.kind]
+    return [printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in verdict.evidence))]

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
-    """A snapshot as `list --json` and `show --json` report it."""
+    """Return a snapshot as `list --json` and `show --json` report it."""
     return {
         "job": commit.job,
         "snapshot": commit.snapshot,
@@ -51,7 +51,7 @@ def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[st
 
 
 @command("list", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
-@settings_options("repository")
+@settings_options("repository", "cluster")
 @click.argument("job", required=False)
 def list_command(context: CommandContext, job: str | None) -> int:
     """List all snapshots in the repository, or only those of JOB, oldest first.

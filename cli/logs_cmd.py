@@ -5,26 +5,15 @@ from __future__ import annotations
 import codecs
 import json
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from collections.abc import Mapping
 from datetime import timedelta
-from functools import cache, partial
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads
-from cw_snapshot.coordinator.node.jobs.logs import (
-    LinePrefixer,
-    LogBlock,
-    ReadLog,
-    follow,
-    read_log,
-    read_to_present_end,
-)
-from cw_snapshot.coordinator.operations.placement import participant_names
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.node.jobs.logs import LinePrefixer, ReadLog, follow, read_to_present_end
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POLL = timedelta(milliseconds=200)
@@ -36,7 +25,7 @@ _POLL = timedelta(milliseconds=200)
     ExitCode.ABORTED,
     meanings={ExitCode.ABORTED: "interrupted, the job runs on; or a node does not answer"},
 )
-@settings_options()
+@settings_options("cluster")
 @click.option("--follow", "-f", "following", is_flag=True, help="Follow the output until the job ends.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Begin with the last N lines.")
 @click.option(
@@ -53,61 +42,22 @@ def logs_command(
     """
     if following and context.json:
         raise UsageError(what="--json is one document, and --follow has no end; give one of them")
-    store = context.store()
-    known = store.on_nodes(job)
-    if known is not None:
-        with _reads_of(context, known, nodes) as reads:
-            _print(context, job, reads, following=following, tail=tail)
-        return
-    if nodes:
-        raise UsageError(what=f"{job} is not a job on several nodes; omit --node")
-    store.find(job)
-    _print(context, job, {"": partial(read_log, store, job)}, following=following, tail=tail)
+    with find_job(job, context.job_environment()).log_readers(nodes) as reads:
+        _print(context, job, reads, following=following, tail=tail)
 
 
 def follow_output(context: CommandContext, job: str, begin: int | None) -> None:
-    """Print a job's output until it ends.
+    """Print a job's output until the job ends.
 
-    :param begin: offset in its log; None, for a job on several nodes: where their logs end now.
+    :param begin: the offset in its log to start at; None for the present end of each of its logs.
     """
-    store = context.store()
-    known = store.on_nodes(job)
-    if known is not None:
-        with _reads_of(context, known, ()) as reads:
-            _print(context, job, reads, following=True, tail=0 if begin is None else None)
-        return
 
-    def read(offset: int, tail: int | None) -> LogBlock:
-        return read_log(store, job, max(offset, begin or 0), tail)
+    def from_begin(read: ReadLog) -> ReadLog:
+        return lambda offset, tail: read(max(offset, begin or 0), tail)
 
-    _print(context, job, {"": read}, following=True, tail=None)
-
-
-@contextmanager
-def _reads_of(context: CommandContext, job: ClusterJob, nodes: Sequence[str]) -> Iterator[dict[str, ReadLog]]:
-    strangers = set(nodes) - set(job.nodes)
-    if strangers:
-        raise UsageError(
-            what=f"job {job.id} runs on {', '.join(job.nodes)}, not on {', '.join(sorted(strangers))}"
-        )
-    names = participant_names(job.nodes)
-    wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
-    from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
-
-    cluster, jobs = context.cluster(), context.store().cluster
-    with ExitStack() as stack:
-        client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
-
-        def node_of(tree: int) -> str:
-            now = current_record(jobs, job, cluster)
-            return (now if now.incarnation == job.incarnation else job).nodes[tree]
-
-        def read(tree: int, offset: int, tail: int | None) -> LogBlock:
-            node = node_of(tree)
-            block: LogBlock = client(node).log(job.id, tree, offset, tail)
-            return replace(block, ended=block.ended and node_of(tree) == node)  # it may only have moved
-
-        yield {names[tree]: partial(read, tree) for tree in wanted}
+    with find_job(job, context.job_environment()).log_readers() as reads:
+        reads = {name: from_begin(read) for name, read in reads.items()}
+        _print(context, job, reads, following=True, tail=0 if begin is None else None)
 
 
 def _print(

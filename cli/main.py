@@ -15,38 +15,57 @@ from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
-COMMANDS = {
-    "doctor": "check this machine",
-    "setup-criu": "install criu after `pip install`",
-    "run": "start a job so that it can be snapshotted",
-    "resume-or-run": "resume a job where it was, or start it",
-    "ps": "list jobs",
-    "logs": "show a job's output",
-    "links": "show a job's links and slow ranks, or test links",
-    "stop": "stop a job",
-    "wait": "wait for a job, take or restore to end",
-    "take": "take a snapshot of a running job",
-    "restore": "restore a job from a snapshot",
-    "migrate": "move a node's ranks while the job lives",
-    "recover": "bring a job back after a node has died",
-    "status": "list takes, restores and moves",
-    "abort": "abort a running take, restore or move",
-    "gpu-back": "give a job its GPUs back after a killed take",
-    "list": "list snapshots",
-    "show": "show what is in a snapshot",
-    "verify": "check that a snapshot can be read back",
-    "drill": "test that a snapshot restores its job",
-    "rm": "delete snapshots, or ended jobs and their logs",
-    "pin": "protect snapshots from deletion",
-    "unpin": "let rules and `rm` delete snapshots again",
-    "repo": "create and maintain repositories",
-    "policy": "take snapshots automatically",
-    "report": "bundle a bug report, or write the status page",
-    "agent": "serve the coordinator on this node",
-    "kubernetes-peers": "connect the agents of a Kubernetes cluster",
-    "lab": "a virtual cluster on this machine",
-    "completion": "print a shell's completion script",
+SECTIONS = {
+    "Jobs": {
+        "run": "start a job so that it can be snapshotted",
+        "resume-or-run": "resume a job where it was, or start it",
+        "ps": "list jobs",
+        "logs": "show a job's output",
+        "wait": "wait for a job, take or restore to end",
+        "stop": "stop a job",
+        "rm-job": "remove ended jobs and their logs",
+    },
+    "Snapshots": {
+        "take": "take a snapshot of a running job",
+        "restore": "restore a job from a snapshot",
+        "list": "list snapshots",
+        "show": "show what is in a snapshot",
+        "verify": "check that a snapshot can be read back",
+        "drill": "test that a snapshot restores its job",
+        "pin": "protect snapshots from deletion",
+        "unpin": "let rules and `rm` delete snapshots again",
+        "rm": "delete snapshots",
+        "policy": "take snapshots automatically",
+    },
+    "Cluster": {
+        "migrate": "migrate a running job's ranks to other nodes",
+        "settle": "finish an interrupted migration",
+        "recover": "bring a job back after a node has died",
+        "links": "show a job's network links and slow ranks",
+        "network": "test links; locate the plugins for NCCL",
+        "goodput": "simulate what failures cost a fleet",
+        "agent": "run this node's daemon",
+        "kubernetes-peers": "connect the agents of a Kubernetes cluster",
+        "lab": "run a virtual cluster on this machine",
+    },
+    "Repository": {
+        "repo": "create and maintain repositories",
+    },
+    "Operations": {
+        "status": "list takes, restores and migrations",
+        "abort": "abort a running take, restore or migration",
+        "gpu-back": "give a job its GPUs back after a killed take",
+        "status-page": "write the status page of all jobs",
+        "report": "bundle an operation's diagnostics for a bug report",
+    },
+    "Setup": {
+        "doctor": "check this machine",
+        "setup-criu": "install criu after `pip install`",
+        "completion": "print a shell's completion script",
+    },
 }
+"""The commands as `--help` lists them. Each `NAME` lives in `NAME_cmd.py`."""
+COMMANDS = {name: summary for section in SECTIONS.values() for name, summary in section.items()}
 
 
 class CommandInterruptedError(CwError):
@@ -66,7 +85,8 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 
 @click.group(
     cls=LazyGroup,
-    summaries=COMMANDS,
+    sections=SECTIONS,
+    suggestions={"snapshot": "take", "checkpoint": "take"},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.option(
@@ -86,9 +106,9 @@ def main() -> None:
 
 
 def run(receive: Callable[[object], None] | None = None) -> int:
-    """Run the command line; returns the exit code.
+    """Run the command line and return the exit code.
 
-    :param receive: gets the command's result or its error.
+    :param receive: is called with the command's result or its error, for the Python API.
     """
     raise_descriptor_limit()
     given = arguments()

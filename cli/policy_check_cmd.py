@@ -22,5 +22,5 @@ def check_command(context: CommandContext, file: Path) -> None:
     context.emit(
         "policy-check",
         {"file": str(file), "policies": names},
-        lambda: click.echo(f"{file} is right: {', '.join(names)}"),
+        lambda: click.echo(f"{file} is valid: {', '.join(names)}"),
     )

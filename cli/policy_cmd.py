@@ -13,6 +13,6 @@ POLICY_COMMANDS = {
 }
 
 
-@click.group("policy", cls=LazyGroup, summaries=POLICY_COMMANDS, prefix="policy_")
+@click.group("policy", cls=LazyGroup, sections={"Commands": POLICY_COMMANDS}, prefix="policy_")
 def policy_command() -> None:
     """Take snapshots automatically. See docs/guides/policies.md for a starter file."""

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table, size_text
+from cw_snapshot.cli.goodput_cmd import EXAMPLE_NAMES, explain_goodput
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @command("explain", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
-@settings_options("repository")
+@settings_options("repository", "cluster")
 @click.option("--job", "only", metavar="JOB", help="Only this job.")
 @click.option(
     "--plot",
@@ -28,14 +30,10 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Also plot the cost of each interval, as png, svg or pdf. Needs matplotlib.",
 )
-@click.option("--goodput", is_flag=True, help="Simulate what failures cost a fleet instead.")
-@click.option(
-    "--example",
-    type=click.Choice(["fleet", "hourly", "gold", "silver"]),
-    help="With --goodput: built-in inputs (fleet). The others reproduce published comparisons.",
-)
-@click.option("--print-inputs", is_flag=True, help="With --goodput: print the inputs as a file to edit.")
-@click.argument("file", type=GivenPath(), required=False)
+@click.option("--goodput", is_flag=True, hidden=True)  # the former spelling of `goodput`, with its options
+@click.option("--example", type=click.Choice(EXAMPLE_NAMES), hidden=True)
+@click.option("--print-inputs", is_flag=True, hidden=True)
+@click.argument("file", cls=UsuallyRequired, type=GivenPath(), required=False)
 def explain_command(
     context: CommandContext,
     *,
@@ -52,22 +50,15 @@ def explain_command(
     With `optimal`, also shows when the job's own checkpoints would cost less than snapshots.
 
     Changes nothing and needs no runner.
-
-    With --goodput, shows whether snapshots, migration, the job's own checkpoints or a mix lose least. FILE
-    is then optional and holds the inputs (docs/guides/goodput.md). That needs no root, policy or repository.
     """
     if goodput:
-        from cw_snapshot.cli.goodput_cmd import explain_goodput
-
         if only is not None or picture is not None:
             raise UsageError(what="--goodput can't be combined with --job or --plot")
-        if file and example:
-            raise UsageError(what=f"give FILE or --example, not both; FILE can say `example: {example}`")
-        explain_goodput(context, file, example or "fleet", print_inputs=print_inputs)
+        explain_goodput(context, file, example, print_inputs=print_inputs)
     elif example or print_inputs:
-        raise UsageError(what="--example and --print-inputs need --goodput")
+        raise UsageError(what="--example and --print-inputs are options of `cw-snapshot goodput`")
     elif file is None:
-        raise UsageError(what="give a policy FILE, or --goodput")
+        raise UsageError(what="name the policy FILE")
     else:
         _explain(context, only, picture, file)
 
@@ -167,6 +158,6 @@ def _plot(target: Path, found: list[PolicyExplanation]) -> None:
 
     measured = {job.job: job.measured for job in found if job.measured is not None}
     if not measured:
-        raise UsageError(what="nothing to draw: no job with `optimal` in its schedule has a snapshot yet")
+        raise UsageError(what="nothing to plot: no job with `optimal` in its schedule has a snapshot yet")
     plot(target, measured)
     note(f"drawn: {target}")

@@ -42,11 +42,11 @@ CLIENT_TIME = timedelta(seconds=30)
 _RESTART = 1.0
 """Seconds before a server that has died is started again."""
 _FRESH = 10.0
-"""Seconds for which a page is reused, at least."""
+"""The minimum time for which a page is reused, in seconds."""
 _REST = 4
-"""A page is also reused for this many times as long as it took to make."""
+"""A page is also reused for this multiple of the time that it took to render."""
 _LONGEST = 180.0
-"""Seconds after which making a page has failed. `report` gives up on the store and the nodes much sooner."""
+"""The timeout for rendering a page, in seconds. `report` gives up on the store and the nodes much sooner."""
 
 
 def _listen(what: str, address: str) -> tuple[socket.socket, str]:
@@ -64,7 +64,9 @@ def _listen(what: str, address: str) -> tuple[socket.socket, str]:
 
 
 class PageServer:
-    """The runner's handle on the server. Each address is HOST:PORT or None; port 0 picks a free one.
+    """Starts the server process and sends it the policy runner's settings and metrics.
+
+    Each address is HOST:PORT or None; port 0 picks a free one.
 
     :raises UsageError: an address is invalid or unavailable.
     """
@@ -75,7 +77,7 @@ class PageServer:
         self._page, self._host = (None, "") if page is None else _listen("the page", page)
         self._environment = os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {})
         self._newest: dict[str, str] = {}
-        """The newest line of each kind."""
+        """The newest JSON line of settings and of metrics, which a restarted server gets again."""
         self._news = threading.Event()
         self._lock = threading.Lock()
         self._closed = False
@@ -83,7 +85,7 @@ class PageServer:
         threading.Thread(target=self._feed, name="server", daemon=True).start()
 
     def addresses(self) -> Iterable[str]:
-        """Where it serves, for the log."""
+        """Yield a log line for each address that the server listens on."""
         if self._metrics:
             yield f"metrics at port {self._metrics.getsockname()[1]}"
         if self._page:
@@ -91,7 +93,7 @@ class PageServer:
             yield f"page at http://{host}:{self._page.getsockname()[1]}/"
 
     def show(self, settings: Settings) -> None:
-        """Use these settings from now on. Never blocks or raises."""
+        """Render the page with these settings from now on. Never blocks or raises."""
         self._newest["settings"] = json.dumps(settings.to_environment())
         self._news.set()
 
@@ -103,7 +105,7 @@ class PageServer:
         self._news.set()  # a write also finds out whether the server lives
 
     def close(self) -> None:
-        """End the server and whatever it is reading."""
+        """Kill the server, with any command that is rendering a page for it."""
         with self._lock:
             self._closed = True
             self._kill()
@@ -128,7 +130,9 @@ class PageServer:
             self._process.wait()
 
     def _feed(self) -> None:
-        """A thread, because a server that does not read must not block the runner."""
+        """Write the newest settings and metrics to the server, and restart it if it dies. This runs in a
+        thread, because a server that does not read must not block the runner.
+        """
         while not self._closed:
             assert self._process.stdin is not None
             with suppress(OSError, ValueError), self._process.stdin as pipe:
@@ -146,7 +150,9 @@ class PageServer:
 
 
 class _PageCache:
-    """Makes pages on demand, one at a time, however many clients ask."""
+    """Renders the status page on demand and caches it. One rendering runs at a time, however many clients
+    ask.
+    """
 
     def __init__(self, settings: str) -> None:
         self.settings = settings
@@ -157,7 +163,7 @@ class _PageCache:
         """The content security policy. It comes from the page: an upgrade changes its hashes while we run."""
 
     def get(self) -> bytes | None:
-        """The page, gzipped; None if it can't be made."""
+        """Return the gzipped page, or None if it can't be rendered."""
         with self._lock:
             if (begun := time.monotonic()) >= self._until:
                 self._page = self._make()
@@ -185,7 +191,7 @@ class _PageCache:
 
 
 class _HttpHandler(BaseHTTPRequestHandler):
-    """What both ports have in common."""
+    """The base of the HTTP handlers for the page and for the metrics."""
 
     acceptor: Acceptor
 
@@ -205,11 +211,11 @@ class _HttpHandler(BaseHTTPRequestHandler):
         return "cw-snapshot"
 
     def log_message(self, *_: Any) -> None:
-        """Clients must not fill the runner's log."""
+        """Log nothing, so that clients can't fill the runner's log."""
 
 
 class _MetricsCollector:
-    """The runner's newest metrics. They are decoded only for a client."""
+    """A Prometheus collector for the runner's newest metrics. It decodes them only when a client asks."""
 
     def __init__(self) -> None:
         self.line = "[]"
@@ -250,7 +256,9 @@ class _PageHttpHandler(_HttpHandler):
             return self.pages.get()
 
     def _is_for_us(self) -> bool:
-        """Another site could point its own name at this address and read the page (DNS rebinding)."""
+        """Return whether the Host header is an IP address or one of our names. Otherwise another site could
+        point its own name at this address and read the page (DNS rebinding).
+        """
         try:
             name = urlsplit(f"//{self.headers.get('Host', '')}").hostname or ""
             return name in self.names or bool(ipaddress.ip_address(name))
@@ -288,7 +296,7 @@ def main(page: str, host: str, metrics: str = "-1") -> None:
             _PageHttpHandler.pages = _PageCache(line)
             if not before and page != "-1":
                 _PageHttpHandler.serve(int(page))
-    os.killpg(os.getpid(), signal.SIGKILL)  # with any `report` under way
+    os.killpg(os.getpid(), signal.SIGKILL)  # this also kills a running `report`
 
 
 if __name__ == "__main__":

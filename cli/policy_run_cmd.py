@@ -24,7 +24,7 @@ from cw_snapshot.errors import CwError, ExitCode
         ExitCode.REFUSED: "another runner is using this state directory",
     },
 )
-@settings_options("repository", "threads", "limit_memory")
+@settings_options("repository", "threads", "limit_memory", "cluster")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
 @click.option(
     "--metrics-file",
@@ -39,7 +39,7 @@ def run_command(
 ) -> None:
     """Take snapshots according to the policy FILE, until SIGTERM.
 
-    Where FILE says so, also recover jobs that lose a node, and move jobs off sick nodes.
+    Where FILE says so, also recover jobs that lose a node, and migrate jobs off sick nodes.
 
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
     and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
@@ -112,8 +112,9 @@ def run_command(
 
 
 def _try_store(settings: Settings) -> None:
-    """Report repository problems now rather than at the first take. An unreachable store may be back by
-    then."""
+    """Open the repository, to report its problems now rather than at the first take. An unreachable store is
+    only a warning, since it may be back by then.
+    """
     from cw_snapshot.coordinator.open_repository import open_repository
 
     try:

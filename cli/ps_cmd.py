@@ -28,9 +28,9 @@ def _processes(view: JobView) -> str:
 
 
 def _state(context: CommandContext, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
-    """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
+    """Return `running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
 
-    :param unknown: collects the reasons, which many jobs share.
+    :param unknown: collects why nodes don't answer, so that each reason is printed once.
     :param listed: the jobs that have not been seen to end.
     """
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
@@ -76,12 +76,12 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 
 
 @command("ps")
-@settings_options()
+@settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
 def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
-    Warnings of a running job's start follow the table, on stderr.
+    The warnings from each running job's start follow the table, on stderr.
     """
     store = context.store()
     on_nodes = store.cluster
@@ -95,7 +95,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
         on_nodes.index.add_missing(job for job, state in states.items() if state in ("running", "partial"))
-    known = [on_nodes.find(job.id) or job for job in known]  # asking may have settled a move
+    known = [on_nodes.find(job.id) or job for job in known]  # asking may have settled a migration
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
 
     def text() -> None:

@@ -10,8 +10,10 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import plan_option, renamed_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable
+from cw_snapshot.coordinator.jobs.lookup import find_job
 from cw_snapshot.coordinator.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -36,16 +38,20 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
         ExitCode.NOT_FOUND: "no such job or node, or no snapshot",
     },
 )
-@settings_options("repository", "trust")
-@click.option(
-    "--to",
+@settings_options("repository", "trust", "cluster")
+@renamed_option(
+    "--spares",
     "spares",
+    formerly="--to",
     type=NodeNames(),
     metavar="A,B",
     help="Spares to choose from. Default: ask the scheduler.",
 )
 @click.option(
-    "--assume-dead", multiple=True, metavar="NODE", help="This silent node is off; may be repeated."
+    "--assume-dead",
+    multiple=True,
+    metavar="NODE",
+    help="Assume that this unreachable node is off; may be repeated.",
 )
 @click.option(
     "--broken",
@@ -56,8 +62,14 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that were replaced."
 )
-@click.option(
-    "--wait", default="5m", show_default=True, metavar="DURATION", help="How long to wait for proof of death."
+@renamed_option(
+    "--proof-timeout",
+    "wait",
+    formerly="--wait",
+    default="5m",
+    show_default=True,
+    metavar="DURATION",
+    help="How long to wait for proof that a silent node is dead.",
 )
 @click.option(
     "--files",
@@ -69,7 +81,7 @@ _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "com
 @click.option(
     "--step-pattern", metavar="REGEX", help="Finds the step number in the job's output, as in 'batch (\\d+)'."
 )
-@click.option("--plan", is_flag=True, help="Only show what is lost, and what would replace it.")
+@plan_option("Only show what is lost, and what would replace it.")
 @click.argument("job")
 def recover_command(
     context: CommandContext,
@@ -95,10 +107,10 @@ def recover_command(
     try:
         limit = parse_duration(wait)
     except ValueError as error:
-        raise UsageError(what=f"--wait: {error}") from error
+        raise UsageError(what=f"--proof-timeout: {error}") from error
     pattern = DEFAULT_STEP_PATTERN if step_pattern is None else _pattern(step_pattern)
-    store = context.store()
-    if store.knows(job) and store.on_nodes(job) is None:
+    environment = context.job_environment()
+    if environment.store.knows(job) and find_job(job, environment).current_nodes() is None:
         raise UsageError(
             what=f"job {job} was started without --nodes; use `cw-snapshot restore latest:{job}`"
         )

@@ -19,6 +19,6 @@ REPO_COMMANDS = {
 }
 
 
-@click.group("repo", cls=LazyGroup, summaries=REPO_COMMANDS, prefix="repo_")
+@click.group("repo", cls=LazyGroup, sections={"Commands": REPO_COMMANDS}, prefix="repo_")
 def repo_command() -> None:
     """Create and maintain repositories."""

@@ -16,6 +16,7 @@ from cw_snapshot.cli.base.command import (
     settings_options,
     warn_if_no_conditional_writes,
 )
+from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
@@ -70,7 +71,7 @@ class _CopyResult:
 def chosen(
     repository: Repository, snapshots: tuple[str, ...], job: str | None, every: bool
 ) -> list[SnapshotRef]:
-    """The snapshots named on the command line, without duplicates, by job and oldest first."""
+    """Return the snapshots named on the command line, without duplicates, by job and oldest first."""
     if bool(snapshots) + (job is not None) + every != 1:
         raise UsageError(what="name snapshots, or one job with --job, or give --all")
     if snapshots:
@@ -97,7 +98,7 @@ def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) 
 
 
 def _warn_of_name(target: Repository, name: str | None) -> None:
-    """A label that is unique in the source may be ambiguous in the target."""
+    """Warn if the target already has a snapshot called `name`, which the copy makes ambiguous."""
     if name is None:
         return
     try:
@@ -108,8 +109,13 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
 
 @command("copy", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "limit_memory")
-@click.option(
-    "--to", "to", metavar="URL", required=True, help="The target repository; create it with `repo init`."
+@renamed_option(
+    "--to-repo",
+    "to",
+    formerly="--to",
+    metavar="URL",
+    required=True,
+    help="The target repository; create it with `repo init`.",
 )
 @click.option("--to-passphrase-file", type=_file, metavar="FILE", help="Passphrase file of the target.")
 @click.option("--to-key-file", type=_file, metavar="FILE", help="Key file of the target.")
@@ -132,8 +138,8 @@ def copy_command(
     reported at the end.
 
     \b
-    cw-snapshot repo copy latest:llama --to s3://bucket/backup
-    cw-snapshot repo copy --all --to /mnt/backup
+    cw-snapshot repo copy latest:llama --to-repo s3://bucket/backup
+    cw-snapshot repo copy --all --to-repo /mnt/backup
     """
     from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
     from cw_snapshot.storage.write.copier import SnapshotCopier
@@ -188,12 +194,12 @@ def copy_command(
 
 
 def _text(outcomes: list[_CopyResult]) -> Callable[[], None]:
-    told = {"copied": "copied", "present": "was there", "failed": "NOT COPIED"}
+    labels = {"copied": "copied", "present": "was there", "failed": "NOT COPIED"}
 
     def row(outcome: _CopyResult) -> tuple[str, ...]:
         sizes = (outcome.stats.seen_bytes, outcome.stats.stored_bytes)
         shown = map(size_text, sizes) if outcome.outcome == "copied" else ("-", "-")
-        return outcome.ref.snapshot, outcome.ref.job, *shown, told[outcome.outcome]
+        return outcome.ref.snapshot, outcome.ref.job, *shown, labels[outcome.outcome]
 
     def text() -> None:
         print_table(("SNAPSHOT", "JOB", "SIZE", "STORED", ""), [row(outcome) for outcome in outcomes])

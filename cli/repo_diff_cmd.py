@@ -24,7 +24,9 @@ _MOST_FILES = 20
 
 
 def _pair(pair: Pair[str] | Pair[int]) -> str:
-    """`a`, `a -> b`, or whichever of the two exists."""
+    """Format a value of both snapshots: `a` if equal, `a -> b` if changed, `+ b` or `- a` if only
+    one has it.
+    """
     first, second = pair
     if first is None:
         return f"+ {second}"

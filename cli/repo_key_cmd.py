@@ -31,7 +31,7 @@ def key_command() -> None:
 
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
-    """The keys of a repository, and the master key they wrap."""
+    """Return the keys of a repository, and the master key that they wrap."""
     from cw_snapshot.storage.encryption.keyring import Keyring
 
     master = repository.config.master

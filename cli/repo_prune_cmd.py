@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.settings import parse_age, parse_duration
@@ -31,7 +32,7 @@ _RULES = {
 
 
 def _rule_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`--keep-last` to `--keep-within`."""
+    """Add the retention options, from `--keep-last` to `--keep-within`."""
     function = click.option(
         "--keep-within", metavar="DURATION", help="Keep snapshots at most 7d, 36h, ... older than the newest."
     )(function)
@@ -74,22 +75,22 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
         click.echo(f"{verdict.ref.job}/{verdict.ref.snapshot}  {why}")
     click.echo(
         f"{size_text(result.deleted_bytes)} {done}{outcome}: {result.deleted} packs"
-        + ("" if options.at_once else " that were condemned earlier")
+        + ("" if options.at_once else " that were marked for deletion earlier")
     )
     if result.copied_bytes:
         click.echo(f"{size_text(result.copied_bytes)} {done}copied out of packs that are mostly garbage")
     if result.condemned or not options.at_once:
-        click.echo(f"{size_text(result.condemned_bytes)} {done}condemned: {result.condemned} packs")
+        click.echo(f"{size_text(result.condemned_bytes)} {done}marked for deletion: {result.condemned} packs")
     waiting = sum(pack.size for pack in result.plan.waiting)
     if waiting:
-        click.echo(f"{size_text(waiting)} condemned earlier, and not due yet")
+        click.echo(f"{size_text(waiting)} marked for deletion earlier, and not due yet")
     if result.plan.fresh_bytes:
         click.echo(
-            f"{size_text(result.plan.fresh_bytes)} too new to be condemned: no snapshot needs it, but a "
+            f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it, but a "
             "running take may; a later prune checks again"
         )
     if result.condemned or waiting:
-        click.echo("a prune after the grace period frees condemned data")
+        click.echo("a prune after --free-after frees what is marked for deletion")
 
 
 @command("prune", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -97,15 +98,24 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
 @_rule_options
 @click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (UTC).")
 @click.option("--job", metavar="JOB", help="Apply the rules to this job only (default: each job).")
-@click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-@click.option("--grace", metavar="DURATION", default="24h", help="Time between condemning and freeing (24h).")
+@click.option("--dry-run", "--plan", "dry_run", is_flag=True, help="Only show what would be done.")
+@renamed_option(
+    "--free-after",
+    "grace",
+    formerly="--grace",
+    metavar="DURATION",
+    default="24h",
+    help="Time between marking unused data for deletion and freeing it (24h).",
+)
 @click.option(
     "--max-unused",
     metavar="SHARE",
     default="10%",
     help="Repack packs with more garbage than this (10%).",
 )
-@click.option("--alone", is_flag=True, help="Nothing else uses the repository: any --grace is safe, even 0.")
+@click.option(
+    "--alone", is_flag=True, help="Nothing else uses the repository: any --free-after is safe, even 0."
+)
 def prune_command(
     context: CommandContext,
     keep_within: str | None,
@@ -122,10 +132,10 @@ def prune_command(
     Without a --keep rule no snapshot is deleted. A snapshot stays if any rule keeps it, if it is pinned,
     or if it is the newest of its job.
 
-    Space is freed in two steps, so that takes and restores can run at the same time: one prune condemns
-    unused data, and a prune at least --grace later frees it. Run it regularly. A take that outlasts the grace
-    period may lose its snapshot; the job is never harmed. To free space at once, make sure that nothing else
-    uses the repository, and run `repo prune --alone --grace 0`.
+    Space is freed in two steps, so that takes and restores can run at the same time: one prune marks unused
+    data for deletion, and a prune at least --free-after later frees it. Run it regularly. A take that lasts
+    longer than --free-after may lose its snapshot; the job is never harmed. To free space at once, make sure
+    that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
     """
     from cw_snapshot.coordinator.records import audit
     from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
@@ -133,7 +143,7 @@ def prune_command(
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),
         job=job,
-        grace=_duration(grace, "--grace"),
+        grace=_duration(grace, "--free-after"),
         most_unused=parse_share(max_unused, "--max-unused", least=0),
         alone=alone,
         dry_run=dry_run,
@@ -169,8 +179,8 @@ def prune_command(
         "interrupted": result.interrupted,
         "problems": [problem.message for problem in result.problems],
     }
-    tell = context.answer if dry_run else context.emit
-    tell("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    output = context.answer if dry_run else context.emit
+    output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
     if versioned:
         note(
             "warning: the bucket keeps deleted objects as old versions (versioning or object lock). Their "
@@ -179,7 +189,7 @@ def prune_command(
     if result.retained:
         note(f"{result.retained} objects are retained: the store does not let us delete them")
     if result.full:
-        note(f"{result.full.message} Not everything could be condemned or copied: prune again")
+        note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
     if result.interrupted:
         note("another prune is running; the next one frees the rest")
     for problem in result.problems:

@@ -28,7 +28,7 @@ def _print(result: RepositoryVerifyResult, *, marked: bool, everything: bool) ->
 
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "cluster")
 @click.option("--read-data", is_flag=True, help="Read back every chunk and compare it with its hash.")
 @click.option("--sample", metavar="SHARE", help="Read back this share of the chunks, such as 5%.")
 @click.option(

@@ -20,6 +20,7 @@ from cw_snapshot.cli.base.command import (
     settings_options,
 )
 from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
-    """The value of --files: `rewind`, `keep` or `redirect=DIR`.
+    """Parse the value of --files: `rewind`, `keep` or `redirect=DIR`.
 
     :raises ValueError: for anything else.
     """
@@ -61,7 +62,7 @@ class FilesOption(click.ParamType[tuple[FilePolicy, Path | None]]):
 
 
 class _RestoreCommand(CliCommand):
-    """Takes `--files redirect DIR`, where the option has two words."""
+    """A command that accepts `--files redirect DIR`, whose value is two words."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, join_redirect(args))
@@ -100,7 +101,7 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
 
 
 def tree_text(tree: Mapping[str, Any]) -> str:
-    """Where a tree of a job on several nodes goes, and which addresses change."""
+    """Describe to which node a tree of a multi-node job is restored, and which of its addresses change."""
     moved = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items() if old != new)
     return f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" + (f" ({moved})" if moved else "")
 
@@ -130,7 +131,7 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
         ExitCode.ABORTED: "failed or interrupted; what had been made was removed",
     },
 )
-@settings_options("repository", "threads", "trust")
+@settings_options("repository", "threads", "trust", "cluster")
 @click.option(
     "--files",
     type=FilesOption(),
@@ -138,7 +139,7 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
     help="What to do with writable files that have changed: truncate (the tail is saved beside the "
     "file), keep as they are, or give the job copies in DIR. Without it the restore is refused.",
 )
-@click.option("--plan", is_flag=True, help="Only show what would happen.")
+@plan_option("Only show what would happen.")
 @click.option("--nodes", type=NodeNames(), metavar="A,B", help="Restore on these nodes of the cluster.")
 @click.option(
     "--assume-dead",

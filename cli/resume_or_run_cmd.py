@@ -15,6 +15,7 @@ from cw_snapshot.cli.base.notice_options import notice_of, notice_options
 from cw_snapshot.cli.base.start_options import print_start_findings, print_start_notes, start_options
 from cw_snapshot.cli.logs_cmd import follow_output
 from cw_snapshot.cli.restore_cmd import FilesOption
+from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.signals import causing_signal, interruptible
@@ -24,7 +25,7 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.resume.supervised import FileOptions, SupervisedJob
+    from cw_snapshot.coordinator.resume.supervised import SupervisedJob
 
 _FINAL_OUTPUT_SECONDS = 5.0
 """Time allowed for printing a job's last output."""
@@ -47,7 +48,7 @@ _FINAL_OUTPUT_SECONDS = 5.0
     },
     context_settings={"allow_interspersed_args": False},
 )
-@settings_options("repository", "threads", "trust")
+@settings_options("repository", "threads", "trust", "cluster")
 @start_options
 @click.option(
     "--files",
@@ -91,20 +92,20 @@ def resume_or_run_command(
     """
     with heavy_imports():
         from cw_snapshot.coordinator.resume.attempts import resume
-        from cw_snapshot.coordinator.resume.supervised import FileOptions
+        from cw_snapshot.coordinator.resume.supervised import FileOptions, SupervisedJob
 
     if (on_signal or queue_again) and detach:
-        raise UsageError(what="--detach waits for nothing; leave out --on-signal and --requeue")
+        raise UsageError(what="--detach returns at once, so leave out --on-signal and --requeue")
     notice = notice_of(on_signal, grace)
-    context.store()
-    job = _supervised(context, request, FileOptions(*files), nodes)
+    handle = job_on(request.job, nodes, context.job_environment())
+    job = SupervisedJob(handle, request, context.repository(), FileOptions(*files), was_requeued(os.environ))
     job.refuse_if_running()
     owner = of_user(request.user) if request.user else None
     done = resume(job.repository, request.job, job.restore, note, owner, strict=strict)
     if done.snapshot is None:
         print_start_notes(request, on_nodes=nodes is not None)
-        job.start()
-    found = job.describe()
+        handle.start(request)
+    found = handle.describe()
     print_start_findings(request.job, found["start_findings"])
     if done.snapshot and found["command"] != list(request.command):
         was = shlex.join(found["command"])
@@ -131,20 +132,6 @@ def resume_or_run_command(
     return status
 
 
-def _supervised(
-    context: CommandContext, request: StartRequest, files: FileOptions, nodes: list[str] | None
-) -> SupervisedJob:
-    from cw_snapshot.coordinator.resume.supervised import SupervisedLocalJob
-
-    repository, settings = context.repository(), context.settings
-    if nodes is None:
-        return SupervisedLocalJob(request, repository, settings, files, note)
-    from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
-
-    again = was_requeued(os.environ)
-    return SupervisedClusterJob(request, repository, settings, files, context.cluster(), nodes, note, again)
-
-
 def _print_output(context: CommandContext, job: str, begin: int | None) -> None:
     try:
         follow_output(context, job, begin)
@@ -153,8 +140,10 @@ def _print_output(context: CommandContext, job: str, begin: int | None) -> None:
 
 
 def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | None:
-    """Wait on the job's behalf. Returns its status, 75 if it was saved, or None if we were interrupted and it
-    keeps running."""
+    """Wait for the job, and act on a preemption notice or SIGTERM meanwhile.
+
+    :returns: the job's exit status, 75 if it was saved, or None if we were interrupted and it keeps running.
+    """
     try:
         with interruptible():
             if notice:
@@ -168,13 +157,15 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
     if cause != "SIGTERM":
         return None
     note("SIGTERM: asking the job to exit")
-    job.end()
+    job.handle.terminate()
     return job.wait()
 
 
 def _save(job: SupervisedJob, notice: PreemptionNotice) -> bool:
-    """Wait for the notice, then take the job and end it. False when it ended first or keeps running."""
-    if not notice.wait(job.runs, job.expected_durable_seconds):
+    """Wait for the preemption notice, then take the job and stop it. Return False if the job ended first, or
+    could not be saved.
+    """
+    if not notice.wait(job.handle.runs, job.expected_durable_seconds):
         return False
     try:
         snapshot = notice.retry_take(job.save)

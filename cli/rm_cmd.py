@@ -1,4 +1,4 @@
-"""`cw-snapshot rm`: delete snapshots, or remove ended jobs."""
+"""`cw-snapshot rm`: delete snapshots."""
 
 from __future__ import annotations
 
@@ -17,13 +17,11 @@ from cw_snapshot.storage.errors import SnapshotPinnedError
     ExitCode.NOT_FOUND,
     ExitCode.INTEGRITY,
     ExitCode.UNREACHABLE,
-    meanings={ExitCode.REFUSED: "a snapshot is pinned, or a job runs; none was deleted"},
+    meanings={ExitCode.REFUSED: "a snapshot is pinned; none was deleted"},
 )
-@settings_options("repository")
+@settings_options("repository", "cluster")
 @click.option("--force", is_flag=True, help="Also delete pinned snapshots.")
-@click.option(
-    "--job", "jobs", multiple=True, metavar="JOB", help="Instead, remove this ended job; may be repeated."
-)
+@click.option("--job", "jobs", multiple=True, hidden=True)  # the former spelling of `rm-job`
 @click.argument("snapshots", nargs=-1, metavar="SNAP...")
 def rm_command(
     context: CommandContext, force: bool, jobs: tuple[str, ...], snapshots: tuple[str, ...]
@@ -31,13 +29,10 @@ def rm_command(
     """Delete snapshots. SNAP is an id, a unique prefix of one, a name, or latest:JOB.
 
     All names are resolved before anything is deleted. The data stays in the repository until `repo prune`
-    frees it.
-
-    With --job, delete the record and the logs of a job that has ended, on all its nodes, and free its id. Its
-    snapshots stay.
+    frees it. `rm-job` removes an ended job and its logs.
     """
     if bool(jobs) == bool(snapshots) or (jobs and force):
-        raise UsageError(what="give either snapshots, with --force if needed, or --job JOB")
+        raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
     if jobs:
         from cw_snapshot.cli.rm_job_cmd import remove_jobs
 
@@ -55,7 +50,7 @@ def rm_command(
             found[token] = drafts.find(repository, token)
         except CwError as error:
             if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
-                error.evidence.append(f"{token} is a job: `rm --job {token}` removes it and its logs")
+                error.evidence.append(f"{token} is a job: `rm-job {token}` removes it and its logs")
             raise
     for token, ref in found.items():
         if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:

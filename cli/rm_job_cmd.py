@@ -1,4 +1,4 @@
-"""`cw-snapshot rm --job`: remove ended jobs."""
+"""`cw-snapshot rm-job`: remove ended jobs and their logs."""
 
 from __future__ import annotations
 
@@ -7,13 +7,34 @@ from functools import partial
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, note
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import removal
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.state import BusyError
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, ExitCode
+
+
+@command(
+    "rm-job",
+    ExitCode.REFUSED,
+    ExitCode.ABORTED,
+    ExitCode.NOT_FOUND,
+    meanings={
+        ExitCode.REFUSED: "a job still runs, or may",
+        ExitCode.ABORTED: "interrupted, or a node does not answer",
+        ExitCode.NOT_FOUND: "no such job",
+    },
+)
+@settings_options("cluster")
+@click.argument("jobs", nargs=-1, required=True, metavar="JOB...")
+def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
+    """Remove ended jobs: delete their records and logs on all their nodes, and free their ids.
+
+    Their snapshots stay; `rm` deletes those.
+    """
+    remove_jobs(context, jobs)
 
 
 def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
@@ -40,7 +61,10 @@ def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
 
 
 def _remove_from_nodes(context: CommandContext, job: str) -> None:
-    """Every node is asked, since earlier incarnations ran elsewhere. Our record goes last."""
+    """Remove a job from every node of the cluster, since earlier incarnations may have run on any of them.
+
+    This machine's record is removed last, so that the command can be repeated.
+    """
     from cw_snapshot.coordinator.cluster.agents import answers_of, ask_all
     from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
 
@@ -57,4 +81,4 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
         jobs.forget(job)
     if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:
-        note(f"warning: logs of {job} may be left on {', '.join(left)}; there, `rm --job {job}` removes them")
+        note(f"warning: logs of {job} may be left on {', '.join(left)}; there, `rm-job {job}` removes them")

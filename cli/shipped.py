@@ -13,7 +13,7 @@ from cw_snapshot.cli.manual.man_pages import pages
 
 
 def write(share: Path) -> None:
-    """The files depend on nothing but the installed version."""
+    """Write the man pages and completion scripts below `share`. They depend only on the installed version."""
     root = click.Context(main, info_name="cw-snapshot", **main.context_settings)
     manual = pages(root, "transparent snapshots of running training jobs", version("cw-snapshot"))
     files = {share / "man" / "man1" / name: text for name, text in manual}

@@ -56,7 +56,7 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
     click.echo(f"files: {len(tree['files'])} open or mapped, {len(written)} for writing")
     for file in written:
         mode = "append" if file["flags"] & 0o2000 else "write"
-        carried = ", carried in the snapshot" if file["carried"] or file["path"] in held else ""
+        carried = ", stored in the snapshot" if file["carried"] or file["path"] in held else ""
         click.echo(f"  {printable(file['path'])}  [{mode}, {size_text(file['size'])}{carried}]")
     click.echo(f"sockets: {len(tree['sockets'])}")
     for socket in tree["sockets"]:

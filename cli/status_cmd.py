@@ -1,4 +1,4 @@
-"""`cw-snapshot status`: list running takes and restores, and the outcomes of recent ones."""
+"""`cw-snapshot status`: list running takes, restores and migrations, and the outcomes of recent ones."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from cw_snapshot.coordinator.records.requester import format_requester
 _RECENT = 10
 """How many finished operations to show without --all."""
 _LONGEST_NODES = 24
-_HEADS = ("OPERATION", "JOB", "NODES", "STATE", "PHASE", "DONE", "BEGUN", "TOOK", "BY", "WHAT CAME OF IT")
+_HEADS = ("OPERATION", "JOB", "NODES", "STATE", "PHASE", "DONE", "BEGUN", "TOOK", "BY", "RESULT")
 OperationRow = Mapping[str, Any]
 
 
 def shown(operations: Sequence[OperationRow], *, everything: bool) -> list[OperationRow]:
-    """The running operations and the newest finished ones.
+    """Return the running operations and the newest finished ones.
 
     :param operations: oldest first.
     """
@@ -41,7 +41,7 @@ def shown(operations: Sequence[OperationRow], *, everything: bool) -> list[Opera
 
 
 def took_text(begun: str, ended: str | None, now: datetime) -> str:
-    """The operation's duration, or its elapsed time so far."""
+    """Format the operation's duration, or its elapsed time so far."""
     try:
         until = datetime.fromisoformat(ended) if ended else now
         seconds = max(0, round((until - datetime.fromisoformat(begun)).total_seconds()))
@@ -55,7 +55,7 @@ def took_text(begun: str, ended: str | None, now: datetime) -> str:
 
 
 def done_text(progress: Mapping[str, Mapping[str, int]]) -> str:
-    """Bytes of all nodes together."""
+    """Format the progress of all nodes together, as a percentage of their bytes."""
     total = sum(node["total_bytes"] for node in progress.values())
     if not total:
         return "-"
@@ -98,7 +98,9 @@ def _of_nodes(operation: OperationRow) -> str:
 
 
 def _found(state_dir: Path, job: str | None) -> list[OperationRow]:
-    """The operations, oldest first. A node's part appears only if the main record is missing."""
+    """Return the operations, oldest first. A node's own record of an operation appears only if the
+    coordinator's record is missing.
+    """
     folders = operations_by_age(state_dir)
     names = {folder.name for folder in folders}
     found = [
@@ -114,8 +116,9 @@ def _found(state_dir: Path, job: str | None) -> list[OperationRow]:
 @click.option("--all", "-a", "everything", is_flag=True, help="Show all records, not only the newest.")
 @click.argument("job", required=False)
 def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
-    """List all takes and restores, or only those of JOB. Running ones show their phase and progress, recent
-    ones their outcome.
+    """List all takes, restores and migrations, or only those of JOB.
+
+    Running ones show their phase and progress, recent ones their outcome.
 
     STATE is `running`, `ok`, an error code with its exit status, `died` if the command exited without
     recording an outcome, or `elsewhere` if it started on another machine and has not ended.

@@ -16,6 +16,7 @@ from cw_snapshot.cli.base.command import (
     warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.notice_options import notice_of, notice_options
+from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.take_output import print_plan, print_report, seconds_text
 from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
@@ -41,7 +42,7 @@ def _warn(report: TakeReport) -> None:
 
 
 def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
-    """A remark when the pause was far from what was predicted; else empty."""
+    """Return a remark if the pause was far longer than predicted, and otherwise an empty string."""
     if predicted is None or actual is None or actual < 3 * predicted.pause_seconds + 0.1:
         return ""
     return f"the pause was predicted as {seconds_text(predicted.pause_seconds)}; was the machine busy?"
@@ -58,7 +59,9 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     ExitCode.HARMED,
     meanings={ExitCode.REFUSED: "refused before anything was stopped (also with --plan)"},
 )
-@settings_options("repository", "max_pause", "carry_size", "threads", "limit_memory", "compression")
+@settings_options(
+    "repository", "max_pause", "carry_size", "threads", "limit_memory", "compression", "cluster"
+)
 @click.option(
     "--pid",
     type=click.IntRange(min=1),
@@ -71,7 +74,7 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 @notice_options("Wait for this signal, such as USR1, and only then take.")
 @click.option("--stop", "stop_job", is_flag=True, help="Kill the job once its snapshot is durable.")
 @click.option("--name", help="A name for the snapshot.")
-@click.option("--plan", is_flag=True, help="Only show what a take would find and cost.")
+@plan_option("Only show what a take would find and cost.")
 @click.option(
     "--collapse",
     is_flag=True,
@@ -109,14 +112,14 @@ def take_command(
     stored in the repository. With --pid, --container or --pod, JOB names the tree (default: pid-PID, the
     container's name, or NAMESPACE.POD).
 
-    With --on-signal the command waits until its node is about to be taken away. It reports in advance whether
-    a snapshot fits the grace period.
+    With --on-signal the command waits until its node is about to be preempted. It reports in advance whether
+    a snapshot fits the notice period.
 
     \b
     cw-snapshot take llama
     cw-snapshot take --pid 4711
     cw-snapshot take --container trainer
-    cw-snapshot take llama --on-signal USR1 --grace 60s --stop
+    cw-snapshot take llama --on-signal USR1 --notice-period 60s --stop
     """
     with heavy_imports():
         from cw_snapshot.coordinator.node.jobs.containers import job_in
@@ -127,7 +130,7 @@ def take_command(
 
     notice = notice_of(on_signal, grace)
     if notice and plan:
-        raise UsageError(what="--plan waits for nothing; leave out --on-signal")
+        raise UsageError(what="--plan returns at once, so leave out --on-signal")
     if [pid, container, pod].count(None) < 2:
         raise UsageError(what="give only one of --pid, --container and --pod")
     store = context.store()

@@ -37,12 +37,14 @@ from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError,
 _BACKLOG = 1 << 20
 """Bytes of output that a client has not fetched. Beyond it, a command that only reads waits."""
 _LARGEST_BACKLOG = 16 << 20
-"""One that changes something never waits; beyond this, its client counts as gone."""
+"""A command that changes something never waits for its client. Beyond this many unread bytes, the client
+counts as gone.
+"""
 _PASSED = re.compile(
     r"CW_SNAPSHOT_(MAX_PAUSE|COMPRESSION|PASS_ENV)"
     r"|SLURM_(JOB_(ID|PARTITION|ACCOUNT|USER|END_TIME)|ARRAY_(JOB|TASK)_ID)"
 )
-"""The only variables of the user's that the command gets, besides the next."""
+"""The only variables of the user's environment that the command gets, besides `_STRICT`."""
 _STRICT = "CW_SNAPSHOT_STRICT_START"
 
 
@@ -92,7 +94,7 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     command = request.words[0]
     if command in ("run", "restore"):
         caller_confinement.refuse_sandbox(peer)
-        if not values.get("nodes"):  # each of those counts for itself
+        if not values.get("nodes"):  # with --nodes, each node counts the user's jobs itself
             running_jobs.check_job_limit(settings, of_uid(peer.uid))
     if command in ("run", "restore", "logs"):  # a log is as large as its job likes
         caller_confinement.join_cgroups(peer)
@@ -103,12 +105,12 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
 def _run(
     asked: tuple[local_socket.SocketPeer, UserRequest] | Exception, settings: Settings, results: int
 ) -> int:
-    """In the child: run the command, or say why not."""
+    """Run the user's command in the child process, or report why it is refused. Return its exit status."""
     # Only the client knows whether an unread request had --json; it prints the result then.
     request = UserRequest(["connect"], {}, wants_result=True) if isinstance(asked, Exception) else asked[1]
 
     def conclude(result: object, *, denied: bool = False) -> None:
-        # To its user, what is another's is just not found.
+        # Another user's job or snapshot is reported as not found, so audit that too.
         hidden = (ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
         if isinstance(result, CwError) and (denied or result.exit_code in hidden):
             audit.denied(settings, request.words[0], result)
@@ -129,10 +131,11 @@ def _run(
 
 
 class OutputRelay:
-    """Carries a command's output to its client, and the client's interrupt or end to the command.
+    """Forwards a command's output to its client, and interrupts the command if the client asks for it or is
+    gone.
 
     :param pipes: the kind of packet for each descriptor.
-    :param may_wait: the command holds nothing, so a slow client may slow it down.
+    :param may_wait: the command only reads, so a slow client may slow it down.
     """
 
     def __init__(self, client: socket.socket, child: int, pipes: dict[int, bytes], *, may_wait: bool) -> None:
@@ -144,7 +147,9 @@ class OutputRelay:
         """When the client last took a packet, or had none to take."""
 
     def until_end(self) -> int:
-        """Returns the command's exit status, or minus the signal that killed it."""
+        """Forward output until the command ends. Return its exit status, or minus the signal that
+        killed it.
+        """
         self._client.setblocking(False)
         client, ended = self._client.fileno(), os.pidfd_open(self._child)
         while True:
@@ -169,7 +174,9 @@ class OutputRelay:
                 os.kill(self._child, signal.SIGINT)
 
     def finish(self, status: int) -> None:
-        """Deliver the rest. Only this process waits for the client."""
+        """Send the remaining output and the exit status. The command has ended, so only this process waits
+        for the client.
+        """
         for fd in list(self._pipes):
             os.set_blocking(fd, False)  # a process that the command started may hold it
             with suppress(BlockingIOError):
@@ -196,7 +203,9 @@ class OutputRelay:
             self._send()
 
     def _report_stall(self, status: bytes) -> None:
-        """For a client that reads again later. A command that changed something keeps its status."""
+        """Tell a stalled client, in case it reads again, that output was lost. A command that changed
+        something keeps its exit status.
+        """
         allowed, fix = f"{user_limits.UNREAD_SECONDS:g} s", "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
         _, text, refused = user_limits.refusal(error)

@@ -38,12 +38,14 @@ def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> fl
 
 
 def random_seed() -> int:
-    """A new seed each time, so that nightly samples eventually cover everything."""
+    """Return a random seed, so that nightly samples eventually cover everything."""
     return secrets.randbits(32)
 
 
 def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool) -> str:
-    """The advice after a verification. Other commands that find damage advise verifying first."""
+    """Return the fix to print for a problem that a verification found. The error's own fix advises verifying,
+    which has just been done.
+    """
     if not isinstance(problem, _DAMAGED_DATA) and type(problem) is not IntegrityError:
         return problem.fix
     if not marked:
@@ -82,7 +84,7 @@ def _print(result: VerifyResult, *, marked: bool) -> None:
 
 
 @command("verify", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
-@settings_options("repository", "threads")
+@settings_options("repository", "threads", "cluster")
 @click.option("--sample", metavar="SHARE", default="100%", help="Read back this share only, such as 5%.")
 @click.option(
     "--seed",

@@ -7,8 +7,8 @@ from contextlib import suppress
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
-from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError, JobState, to_json
-from cw_snapshot.coordinator.records.jobs.termination import wait
+from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
 from cw_snapshot.coordinator.records.operations import abort
 from cw_snapshot.errors import CwError, ExitCode
@@ -37,7 +37,7 @@ class NothingToWaitForError(CwError):
         ExitCode.NOT_FOUND: "no such job or operation",
     },
 )
-@settings_options()
+@settings_options("cluster")
 @click.argument("what", metavar="JOB|OP")
 def wait_command(context: CommandContext, what: str) -> int:
     """Wait until a job or an operation has ended.
@@ -48,18 +48,11 @@ def wait_command(context: CommandContext, what: str) -> int:
     For a take or restore, exit as its command does. OP is the id of an operation or a unique prefix of one,
     `latest`, or `latest:JOB`. A name that is both means the job.
     """
-    store = context.store()
+    environment = context.job_environment()
     with suppress(JobNotFoundError, InvalidNameError):
-        known = store.on_nodes(what)
-        if known is not None:
-            from cw_snapshot.coordinator.cluster import wait as cluster_wait
-
-            ended = cluster_wait.wait(context.settings.state_dir, known, context.cluster(), note)
-            context.emit("wait", ended.to_json(), lambda: note(f"{what} has ended on all its nodes"))
-            return ended.exit_code
-        view = wait(store, what)
-        context.emit("wait", to_json(view), lambda: note(f"{what} {view.describe()}"))
-        return int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0
+        ended = find_job(what, environment).wait()
+        context.emit("wait", ended.document, lambda: note(ended.text))
+        return ended.exit_code
     return _operation(context, what)
 
 

@@ -10,13 +10,16 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.shell_completion import CompletionItem
 
+from cw_snapshot.cli.base.parameters import Decorator, RenamedOption, SettingOption
 from cw_snapshot.cli.base.path_option import GivenPath
-from cw_snapshot.cli.base.streams import CommandOutput
+from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.settings import Settings, load_settings
@@ -29,16 +32,21 @@ from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.jobs.handle import JobEnvironment
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
     from cw_snapshot.storage.catalog.repository import Repository
+
 
 # gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
 
 
 @contextmanager
 def heavy_imports() -> Iterator[None]:
-    """For the large imports that a command's help must not pay for. As in cli/entry.py, an interrupt waits
-    for their end, and the garbage collector never searches what they made."""
+    """Wrap the large imports that a command does inside its function, so that its help stays fast.
+
+    As in cli/entry.py, SIGINT is deferred until they end, and the garbage collector never scans the objects
+    that they create.
+    """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     gc.disable()
     try:
@@ -51,7 +59,9 @@ def heavy_imports() -> Iterator[None]:
 
 @dataclass(slots=True)
 class CommandContext:
-    """What every command gets: settings, and the resources they name."""
+    """The first argument of every command: the settings, and access to the state directory, repository and
+    cluster that they name.
+    """
 
     settings: Settings
     json: bool = False
@@ -95,13 +105,21 @@ class CommandContext:
             raise NoClusterError()
         return Cluster.load(self.settings.cluster)
 
+    def job_environment(self) -> JobEnvironment:
+        """Return what the functions of coordinator/jobs/lookup.py need to make a job's handle."""
+        from cw_snapshot.coordinator.jobs.handle import JobEnvironment
+
+        return JobEnvironment(self.store(), self.settings, self.cluster, note)
+
     def emit(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
-        """Print a result that the exit status also conveys: one JSON document, or what `text` prints."""
+        """Print a result that the exit status also conveys, as JSON of the schema `name` or by calling
+        `text`.
+        """
         self.mark_output_optional()
         self.answer(name, document, text)
 
     def set_api_result(self, result: object) -> None:
-        """Set what a caller of the Python API gets, in place of the document printed before."""
+        """Set the object that a caller of the Python API gets instead of the command's JSON document."""
         if (output := click.get_current_context().find_object(CommandOutput)) is not None:
             output.result = result
 
@@ -111,7 +129,9 @@ class CommandContext:
             output.reports = True
 
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
-        """Print what was asked for: the command fails when that can't be written."""
+        """Print a result that is the command's purpose, as JSON or by calling `text`. Unlike with
+        :meth:`emit`, the command fails if the result can't be written.
+        """
         self.set_api_result(document)
         if self.json:
             click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
@@ -138,10 +158,32 @@ def _printable_lines(text: str) -> str:
 
 
 class CliCommand(click.Command):
-    """A command whose help ends with its exit status."""
+    """A command whose help lists its own options, then the settings, then its exit statuses."""
 
     exit_codes: Sequence[ExitCode] = ()
+    hidden_codes: Sequence[ExitCode] = ()
+    """Exit codes that only a hidden, former spelling returns. The help leaves them out."""
     meanings: Mapping[ExitCode, str] = EXIT_MEANING
+
+    def option_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
+        """Return the spelling and help of each visible option, under the headings that the help shows."""
+        sections: dict[str, list[tuple[str, str]]] = {}
+        options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
+        options.sort(key=lambda o: (isinstance(o, SettingOption), "--help" in o.opts, "--json" in o.opts))
+        for option in options:
+            if record := option.get_help_record(ctx):
+                title = "Settings" if isinstance(option, SettingOption) else "Options"
+                sections.setdefault(title, []).append(record)
+        return sections
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, records in self.option_sections(ctx).items():
+            with formatter.section(title):
+                formatter.write_dl(records)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        former = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
+        return [item for item in super().shell_complete(ctx, incomplete) if item.value not in former]
 
     def exit_statuses(self) -> list[tuple[str, str]]:
         codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
@@ -178,51 +220,66 @@ def command(
     *codes: ExitCode,
     cls: type[CliCommand] = CliCommand,
     meanings: Mapping[ExitCode, str] | None = None,
+    hidden_codes: Sequence[ExitCode] = (),
     **attributes: Any,
 ) -> Callable[[Callable[..., Any]], CliCommand]:
-    """Decorator of a command function; `codes` are the exit codes beyond 0, 1, 2 and 9, `meanings`
-    what some of them mean for it in particular."""
+    """Turn a function into a command.
+
+    :param codes: its exit codes besides 0, 1, 2 and 9.
+    :param meanings: the help for those exit codes that mean something particular for this command.
+    """
 
     def decorate(function: Callable[..., Any]) -> CliCommand:
         made = click.command(name, cls=cls, **attributes)(function)
         made.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
+        made.hidden_codes = hidden_codes
         made.meanings = {**EXIT_MEANING, **(meanings or {})}
         return made
 
     return decorate
 
 
-def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Flags that override settings, and --json. They arrive in the command as a :class:`CommandContext`."""
-    known: dict[str, Callable[[Callable[..., Any]], Callable[..., Any]]] = {
-        "repository": click.option(
+def settings_options(*names: str) -> Decorator:
+    """Add --json, --state-dir, --config, and an option for each of the settings `names`.
+
+    The command receives their values as a :class:`CommandContext`. An ordinary user's command is sent to the
+    agent instead, before any file that an option names is read.
+    """
+    option = partial(click.option, cls=SettingOption)
+    known: dict[str, Decorator] = {
+        "repository": option(
             "--repo", "repository", metavar="URL", help="The repository: a path or s3://BUCKET/PREFIX."
         ),
-        "passphrase_file": click.option(
+        "cluster": option(
+            "--cluster", metavar="FILE", help="The cluster file: the nodes' addresses and our certificate."
+        ),
+        "passphrase_file": option(
             "--passphrase-file",
             metavar="FILE",
             help="File with the passphrase of an encrypted repository.",
         ),
-        "key_file": click.option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
-        "max_pause": click.option(
+        "key_file": option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
+        "max_pause": option(
             "--max-pause",
             metavar="DURATION",
             help="Abort rather than pause the job for longer (5s, and 1s for every 1,000 sockets).",
         ),
-        "carry_size": click.option(
-            "--carry-size", metavar="SIZE", help="Carry large written files up to this total (32M)."
+        "carry_size": option(
+            "--carry-size",
+            metavar="SIZE",
+            help="Store large written files in the snapshot, up to this total (32M).",
         ),
-        "threads": click.option("--threads", type=int, help="Threads that read, compress and store."),
-        "trust": click.option(
+        "threads": option("--threads", type=int, help="Threads that read, compress and store."),
+        "trust": option(
             "--trust",
             is_flag=True,
             default=None,
             help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
         ),
-        "limit_memory": click.option(
+        "limit_memory": option(
             "--limit-memory", metavar="SIZE", help="Memory for buffers (a quarter of what is available)."
         ),
-        "compression": click.option(
+        "compression": option(
             "--compression",
             type=click.Choice([choice.value for choice in Compression]),
             help="Store quickly, or as little as possible (auto: by how fast the store is).",
@@ -230,7 +287,8 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
     }
 
     if "repository" in names:
-        names = (*names, "passphrase_file", "key_file")
+        after = names.index("repository") + 1
+        names = (*names[:after], "passphrase_file", "key_file", *names[after:])
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         def with_context(**values: Any) -> Any:
@@ -249,10 +307,10 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
         with_context.__doc__ = function.__doc__
         with_context.__click_params__ = getattr(function, "__click_params__", [])  # type: ignore[attr-defined]
         wrapped: Callable[..., Any] = with_context
-        wrapped = click.option("--config", type=GivenPath(), help="Another configuration file.")(wrapped)
-        wrapped = click.option("--state-dir", type=GivenPath(), help="Another state directory.")(wrapped)
+        wrapped = option("--config", type=GivenPath(), help="Another configuration file.")(wrapped)
+        wrapped = option("--state-dir", type=GivenPath(), help="Another state directory.")(wrapped)
         wrapped = click.option("--json", is_flag=True, help="Print one JSON document.")(wrapped)
-        for name in names:
+        for name in reversed(names):
             wrapped = known[name](wrapped)
         return wrapped
 
@@ -260,7 +318,9 @@ def settings_options(*names: str) -> Callable[[Callable[..., Any]], Callable[...
 
 
 def _ask_agent(output: CommandOutput) -> int | None:
-    """Run an ordinary user's command through the agent; None if that is not possible."""
+    """Run an ordinary user's command through the agent and return its exit status. Return None if there is no
+    agent, or users may not run this command.
+    """
     from cw_snapshot.cli.base import user_client, user_rules
 
     words = arguments()
@@ -274,18 +334,6 @@ def report_error(error: CwError, *, as_json: bool) -> int:
         print_json_error(error)
     note(f"cw-snapshot: {error}")
     return int(error.exit_code)
-
-
-def print_json_error(error: CwError) -> None:
-    document = {
-        "schema": "cw-snapshot/error/1",
-        "code": error.code,
-        "exit_code": int(error.exit_code),
-        "message": error.message,
-        "evidence": error.evidence,
-        "fix": error.fix,
-    }
-    click.echo(json.dumps(document, indent=1))
 
 
 def absolute(path: str | Path) -> Path:
@@ -303,7 +351,7 @@ def unexpected(error: Exception) -> InternalError:
 
 
 def wants_json(arguments: Iterable[str]) -> bool:
-    """Whether the command line asks for JSON, also when it could not be parsed."""
+    """Return whether the command line has --json. This also works for a line that click can't parse."""
     for argument in arguments:
         if argument == "--":
             return False

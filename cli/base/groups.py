@@ -1,4 +1,4 @@
-"""Groups of commands."""
+"""Groups of commands, such as `cw-snapshot` itself and `cw-snapshot repo`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ class CommandGroup(click.Group):
             formatter.write_text(f"See the help of each command: `{ctx.command_path} COMMAND --help`.")
 
     def summaries(self) -> Mapping[str, str]:
-        """Each command's name and a line about it."""
-        return {name: command.get_short_help_str(limit=120) for name, command in self.commands.items()}
+        """Return the name and a one-line summary of each command that is not hidden."""
+        return {n: one.get_short_help_str(limit=120) for n, one in self.commands.items() if not one.hidden}
+
+    def sections(self) -> Mapping[str, Mapping[str, str]]:
+        """Return the :meth:`summaries` under the headings that the help shows."""
+        return {"Commands": self.summaries()}
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         # click.Group would import every command.
@@ -32,30 +36,54 @@ class CommandGroup(click.Group):
 class LazyGroup(CommandGroup):
     """A group whose commands live in separate files and are imported on demand.
 
-    :param summaries: each command's name and a line about it, in the order of the help. The command `NAME` is
+    :param sections: for each heading of the help, its commands with their summaries. The command `NAME` is
         the attribute `NAME_command` of the module `NAME_cmd`.
     :param prefix: the prefix of the module names.
+    :param suggestions: words that users try as commands, each with the command that they mean.
     """
 
-    def __init__(self, *words: Any, summaries: Mapping[str, str], prefix: str = "", **options: Any) -> None:
+    def __init__(
+        self,
+        *words: Any,
+        sections: Mapping[str, Mapping[str, str]],
+        prefix: str = "",
+        suggestions: Mapping[str, str] | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(*words, **options)
-        self._summaries = summaries
-        self._prefix = prefix
+        self._sections, self._prefix, self._suggestions = sections, prefix, suggestions or {}
 
     def summaries(self) -> Mapping[str, str]:
-        return self._summaries
+        return {name: text for section in self._sections.values() for name, text in section.items()}
+
+    def sections(self) -> Mapping[str, Mapping[str, str]]:
+        return self._sections
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self._summaries)
+        return list(self.summaries())
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
-        if name not in self._summaries:
+        if name not in self.summaries():
             return None
         word = name.replace("-", "_")
         module = importlib.import_module(f"cw_snapshot.cli.{self._prefix}{word}_cmd")
         found: click.Command = getattr(module, f"{word}_command")
         return found
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] not in self.summaries() and not args[0].startswith("-"):
+            from difflib import get_close_matches
+
+            close = get_close_matches(args[0], [*self.summaries(), *self._suggestions], 1, 0.7)
+            if close:
+                meant = self._suggestions.get(close[0], close[0])
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
+        return super().resolve_command(ctx, args)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(self._summaries.items()))
+        width = max(map(len, self.summaries()))
+        for title, commands in self._sections.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, text in commands.items()])

@@ -8,7 +8,7 @@ import click
 
 
 class NodeNames(click.ParamType[list[str]]):
-    """Unique, comma-separated names, in the order of the job's trees."""
+    """The click type of a comma-separated list of node names without duplicates. The order is kept."""
 
     name = "A,B"
 

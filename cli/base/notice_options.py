@@ -1,4 +1,4 @@
-"""`--on-signal` and `--grace`, for commands that wait for a preemption notice."""
+"""`--on-signal` and `--notice-period`, for commands that wait for a preemption notice."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from cw_snapshot.cli.base.command import note
+from cw_snapshot.cli.base.parameters import renamed_option
 from cw_snapshot.coordinator.resume.preemption import PreemptionNotice
 from cw_snapshot.errors import UsageError
 
@@ -15,11 +16,13 @@ _GRACE = "30s"
 
 
 def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add the options; `what` describes the response to the signal."""
+    """Add --on-signal, with `what` as its help, and --notice-period."""
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
-        function = click.option(
-            "--grace",
+        function = renamed_option(
+            "--notice-period",
+            "grace",
+            formerly="--grace",
             metavar="DURATION",
             help=f"With --on-signal: the time from the signal until the node is preempted ({_GRACE}).",
         )(function)
@@ -32,7 +35,7 @@ def notice_of(name: str | None, grace: str | None) -> PreemptionNotice | None:
     """Build the notice from the options and start listening for the signal."""
     if name is None:
         if grace is not None:
-            raise UsageError(what="--grace needs --on-signal")
+            raise UsageError(what="--notice-period needs --on-signal")
         return None
     notice = PreemptionNotice.parse(name, grace or _GRACE, note)
     notice.listen()

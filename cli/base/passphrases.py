@@ -19,14 +19,14 @@ def can_ask() -> bool:
 
 
 def ask_passphrase(store: str) -> Passphrase:
-    """The passphrase of a repository."""
+    """Prompt for the passphrase of a repository."""
     return _passphrase(getpass(f"Passphrase of {store}: "))
 
 
 def ask_new_passphrase(options: str) -> Passphrase:
-    """A new passphrase, typed twice.
+    """Prompt twice for a new passphrase.
 
-    :param options: the options that name a file instead.
+    :param options: the options that name a file instead, for the error message.
     :raises UsageError: there is no terminal, or the two entries differ.
     """
     if not can_ask():
@@ -41,5 +41,5 @@ def _passphrase(text: str) -> Passphrase:
     from cw_snapshot.storage.encryption.keys import Passphrase
 
     if not text:
-        raise UsageError(what="an empty passphrase protects nothing")
+        raise UsageError(what="an empty passphrase protects nothing; type one")
     return Passphrase(text.encode(errors="surrogateescape"), _ORIGIN)

@@ -1,4 +1,4 @@
-"""The type of options and arguments that are paths."""
+"""The click type of options and arguments that are paths."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cw_snapshot.storage.given_path import given_path
 
 
 class GivenPath(click.Path):
-    """A path, which may begin with `~`: a shell leaves that alone in `--option=~/x`."""
+    """A path parameter that expands a leading `~`, which a shell does not do in `--option=~/x`."""
 
     def __init__(self) -> None:
         super().__init__(path_type=Path)

@@ -139,7 +139,7 @@ def _gpu_note(job: str, *, on_nodes: bool) -> str:
 
 
 def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
-    """Warn of what the record of a job that has just started keeps."""
+    """Print a warning for each finding that the checks at a job's start have recorded."""
     for line in start_findings.warnings(job, findings):
         note(line)
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import errno
 import io
+import json
 import select
 import sys
 from dataclasses import dataclass
 from typing import Any
+
+import click
 
 from cw_snapshot.errors import CwError
 
@@ -56,7 +59,7 @@ class CommandOutput:
     result: object = None
     """The command's result or its error, for the Python API."""
     wanted: bool = False
-    """Somebody reads `result`."""
+    """Whether a caller of the Python API reads `result`."""
 
     def end(self) -> OSError | None:
         """Flush buffered output, and discard anything that threads print later.
@@ -71,7 +74,7 @@ class CommandOutput:
 
 
 def nobody_reads() -> bool:
-    """Whether output is being discarded, so that a command that prints forever can stop."""
+    """Return whether output is being discarded, so that a command that prints forever can stop."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return isinstance(raw, _NeverFailingFile) and raw.failure is not None
 
@@ -91,3 +94,15 @@ def _text(sink: _NeverFailingFile, like: Any, *, each_line: bool = False) -> io.
         errors="backslashreplace",
         line_buffering=each_line or sink.isatty(),
     )
+
+
+def print_json_error(error: CwError) -> None:
+    document = {
+        "schema": "cw-snapshot/error/1",
+        "code": error.code,
+        "exit_code": int(error.exit_code),
+        "message": error.message,
+        "evidence": error.evidence,
+        "fix": error.fix,
+    }
+    click.echo(json.dumps(document, indent=1))

@@ -22,7 +22,7 @@ def size_text(count: float) -> str:
 
 
 def printable(text: str) -> str:
-    """The text without control characters: a job's name must not control the terminal."""
+    """Return the text without control characters, so that a job's name can't control the terminal."""
     return "".join(c if c.isprintable() else " " if c == "\t" else "?" for c in text)
 
 

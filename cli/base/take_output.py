@@ -52,7 +52,7 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
 
 
 def plan_lines(p: Prediction) -> Iterator[str]:
-    """A prediction with its parts."""
+    """Yield the lines that show a take's predicted pause with its parts, its memory, bytes and duration."""
     facts = p.facts
     known = f"machine factor {p.pace.factor:.2f}, {p.pace.page_seconds * 1e9:.0f} ns a page"
     source = "measured" if p.pace.measured else "assumed"
@@ -97,7 +97,9 @@ def collapse_lines(c: CollapseReport, *, planned: bool) -> Iterator[str]:
 
 
 def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
-    """Predicted and actual, one line each. Accepts any version of the record."""
+    """Yield a line for each figure of a take, with its actual and its predicted value. Accepts records of any
+    version.
+    """
     texts = {
         "pause_seconds": ("pause", seconds_text),
         "durable_seconds": ("durable after", seconds_text),
@@ -109,12 +111,12 @@ def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
         pair = compared.get(name, {})
         if pair.get("actual") is None:
             continue
-        told = []
+        values = []
         if pair.get("predicted") is not None:
-            told.append(f"predicted {text(pair['predicted'])}")
+            values.append(f"predicted {text(pair['predicted'])}")
         if pair.get("at_most") is not None:
-            told.append(f"at most {text(pair['at_most'])}")
-        yield f"{title:<14}{text(pair['actual']):<12}{', '.join(told)}"
+            values.append(f"at most {text(pair['at_most'])}")
+        yield f"{title:<14}{text(pair['actual']):<12}{', '.join(values)}"
 
 
 def print_plan(plan: TakePlan) -> None:
@@ -150,8 +152,8 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     click.echo(f"pause         about {seconds_text(plan.pause_seconds)}, until the slowest node is done")
     click.echo(f"durable       after about {plan.durable_seconds:.1f} s")
     rows = []
-    for member, told in plan.nodes.items():
-        p = told["predicted"]
+    for member, values in plan.nodes.items():
+        p = values["predicted"]
         sizes = (size_text(p[name]) for name in ("read_bytes", "extra_memory_bytes"))
         pause, durable = seconds_text(p["pause_seconds"]), f"{p['durable_seconds']:.1f} s"
         rows.append([member, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
@@ -167,7 +169,7 @@ def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
     """Break down a pause in which GPU memory moved to the host and back."""
     if "held" in times:
         parts = {
-            "cut": "to reach the cut",
+            "cut": "to reach a common NCCL call",
             "down": "to take NCCL down",
             "locked": "to lock the GPUs",
             "held": "for their memory to the host",

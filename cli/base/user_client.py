@@ -1,6 +1,6 @@
-"""An ordinary user's command: the agent runs it, and this side prints what comes back.
+"""Send an ordinary user's command to the agent, which runs it as root, and print the answer.
 
-Each packet is one byte that says what it is, and its data.
+Each packet on the socket is one byte for its type, followed by its data.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from cw_snapshot.cli.base.command import print_json_error
-from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads
+from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads, print_json_error
 from cw_snapshot.cli.base.user_rules import UserRequest
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
 from cw_snapshot.coordinator.node.local_socket import credentials
@@ -26,11 +25,11 @@ from cw_snapshot.coordinator.trusted_paths import UntrustedPathError, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
 PACKET = 1 << 15
-"""Most bytes of data in one."""
+"""The most bytes of data in one packet."""
 REQUEST, GO, INTERRUPT = b"q", b"g", b"i"
 STDOUT, STDERR, RESULT, STATUS = b"1", b"2", b"r", b"x"
-CHANGING = ("run", "take", "restore", "stop", "rm")
-"""Their output only confirms their exit status."""
+CHANGING = ("run", "take", "restore", "stop", "rm", "rm-job")
+"""The commands that change something. Their output only confirms their exit status."""
 
 
 class NoAgentError(CwError):
@@ -44,7 +43,7 @@ class NoAgentError(CwError):
 
 
 class AgentHungUpError(CwError):
-    """The agent has hung up: it has ended, or can't serve more commands.
+    """The agent closed the connection: it has ended, or can't serve more commands.
 
     Fix: `cw-snapshot status` shows what became of a take or restore. Then try again.
     """
@@ -54,7 +53,7 @@ class AgentHungUpError(CwError):
 
 
 def find_socket() -> Path | None:
-    """The agent's socket, if there is one."""
+    """Return the path of the agent's socket for users, or None if it does not exist."""
     try:
         path = load_settings(os.environ, {}).socket
     except SettingsError:  # the file may be for root's eyes only
@@ -63,14 +62,14 @@ def find_socket() -> Path | None:
 
 
 def ask(path: Path, words: list[str], output: CommandOutput) -> int:
-    """Have the agent run a command; returns its exit status."""
+    """Have the agent run a command, and return the command's exit status."""
     environment = dict(os.environ)
     if words[0] != "run":
         environment = {k: v for k, v in environment.items() if k.startswith(("CW_SNAPSHOT_", "SLURM_"))}
     elif input_of() != NO_INPUT:
         warn_once("the job does not get the input of this command; its stdin is empty")
     data = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
-    output.reports = words[0] in (*CHANGING, "wait") and "--plan" not in words
+    output.reports = words[0] in (*CHANGING, "wait") and {"--plan", "--dry-run"}.isdisjoint(words)
     # The agent reads the limits for a new job from this process.
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
         try:

@@ -1,4 +1,4 @@
-"""The limits of the users' socket, and how a client is told of one."""
+"""The limits on ordinary users' commands, and the packets that report a refusal to a client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WAITING = SlotLimit(
     "waiting commands of a user", 64, 256, "end a `wait`, `run --wait` or `logs -f`; their jobs run on."
 )
 COMMANDS, ALL_COMMANDS = 16, 128
-"""Of each other kind."""
+"""How many commands of each other kind may run at once: for one user, and for all users."""
 _KINDS = {"take": "`take`", "stop": "`stop`", "status": "`status` and `ps`", "other": "other"}
 
 
@@ -34,7 +34,7 @@ def limits(settings: Settings) -> SocketLimits:
 
 
 def kind_of(command: str, values: Mapping[str, Any]) -> str:
-    """Which slots a command uses.
+    """Return the kind of a command. Each kind has its own limit on concurrent commands.
 
     :param values: its options, by the names of their parameters.
     """
@@ -44,14 +44,18 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
 
 
 def pickled(result: object) -> bytes:
-    """A result for the Python API. Clients of earlier releases could not unpickle a :class:`LimitError`."""
+    """Pickle a result for the Python API. A :class:`LimitError` is sent as a :class:`RemoteError`, because
+    clients of earlier releases don't have its class.
+    """
     if isinstance(result, LimitError):
         result = RemoteError(error_document(result), "the agent")
     return pickle.dumps(result)
 
 
 def refusal(error: CwError) -> list[bytes]:
-    """A whole answer to a request that was not read. The client prints the result if it was given --json."""
+    """Return the packets that refuse a request without reading it. The client prints the result packet if it
+    was given --json.
+    """
     return [
         packets.RESULT + pickled(error),
         packets.STDERR + f"cw-snapshot: {error}\n".encode(),

@@ -16,8 +16,9 @@ ALLOWED = {
     "run": "--job-id --label --nproc-per-node --pass-env --gpu --allow-io-uring --wait",
     "take": "--stop --name --plan --gpu --max-pause --carry-size --compression",
     "restore": "--files --plan",
-    "stop": "--grace",
+    "stop": "--kill-after",
     "rm": "--job",
+    "rm-job": "",
     "ps": "--all",
     "list": "",
     "show": "--environment --secrets",
@@ -25,7 +26,8 @@ ALLOWED = {
     "wait": "",
     "status": "--all",
 }
-"""Commands, with their options besides --json."""
+"""The commands that users may run, each with the options that they may give besides --json. An option is
+listed by its first name, which covers its other spellings."""
 
 
 class OnlyForRootError(CwError):
@@ -40,16 +42,19 @@ class OnlyForRootError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class UserRequest:
-    """A user's command."""
+    """An ordinary user's command line and environment, as the client sends them to the agent."""
 
     words: list[str]
     environment: dict[str, str]
     wants_result: bool = False
-    """For the Python API."""
+    """Whether the client is the Python API, which needs the result as an object."""
 
     @classmethod
     def parse(cls, data: bytes) -> UserRequest:
-        """:raises UsageError: it is none."""
+        """Decode a request.
+
+        :raises UsageError: the data is not a valid request.
+        """
         try:
             request = cls(**json.loads(data))
             texts = request.words + list(request.environment) + list(request.environment.values())

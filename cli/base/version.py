@@ -12,7 +12,9 @@ from cw_snapshot.snapshot.native import native_dir
 
 
 def version_lines() -> Iterator[str]:
-    """Scripts parse the first line. A missing part is reported, and is no error."""
+    """Yield the lines of `--version`. Scripts parse the first. A missing part is reported, and is
+    no error.
+    """
     ours = version("cw-snapshot")
     yield f"cw-snapshot, version {ours}"
     yield f"native parts {_native(ours)}"

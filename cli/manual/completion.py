@@ -18,12 +18,13 @@ from cw_snapshot.cli.manual.known_names import NameKind, known_names
 _KINDS = {
     "job": NameKind.JOB,
     "job_id": NameKind.JOB,
+    "jobs": NameKind.JOB,
     "operation": NameKind.OPERATION,
     "what": NameKind.JOB | NameKind.OPERATION,
     **dict.fromkeys(("snapshot", "snapshots", "first", "second"), NameKind.SNAPSHOT),
-    **dict.fromkeys(("node", "nodes", "sources", "destinations", "assume_dead"), NameKind.NODE),
+    **dict.fromkeys(("node", "nodes", "sources", "destinations", "spares", "assume_dead"), NameKind.NODE),
 }
-"""By the name of the parameter."""
+"""The kind of name that completes a parameter, by the parameter's name."""
 
 
 @dataclass(slots=True)
@@ -38,7 +39,7 @@ class _PartialCommandLine:
     options_ended: bool = False
 
     def read(self, word: str) -> bool:
-        """Take in the next word. False if it names a command that does not exist."""
+        """Parse the next word. Return False if it names a command that does not exist."""
         if self.awaits:
             self.given[self.awaits.name or ""], self.awaits = word, None
         elif self.is_option(word):
@@ -61,14 +62,14 @@ class _PartialCommandLine:
         return word.startswith("-") and not self.options_ended and not self.awaits
 
     def parameter(self) -> click.Parameter | None:
-        """What the next word is a value of."""
+        """Return the option or argument whose value the next word is."""
         arguments = (p for p in self.ctx.command.params if isinstance(p, click.Argument))
         fitting = (p for place, p in enumerate(arguments) if place == self.arguments or p.nargs == -1)
         return self.awaits or next(fitting, None)
 
 
 def complete(root: click.Group, words: Sequence[str]) -> list[str]:
-    """The lines of the answer. The last of `words` is the one under the cursor."""
+    """Return the lines that `__complete` prints. The last of `words` is the one under the cursor."""
     *before, partial = words or [""]
     line, kept = _PartialCommandLine(click.Context(root, **root.context_settings)), ""
     if not all(map(line.read, before)):

@@ -1,4 +1,7 @@
-"""Names for completion, from files alone: no store, node or user is asked, and nothing is written."""
+"""Find the jobs, snapshots, operations and nodes that shell completion offers.
+
+Only files are read: no object store or node is asked, nothing prompts, and nothing is written.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,11 @@ from cw_snapshot.storage.given_path import given_path
 
 _TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200
-"""How many records of operations are read."""
+"""How many of the newest operation records are read."""
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
-"""Others may write to a repository, and bash puts a candidate on root's command line unquoted."""
+"""The names that are safe to offer. Others may write to a repository, and bash puts a candidate on root's
+command line unquoted.
+"""
 
 
 class NameKind(Flag):
@@ -32,7 +37,7 @@ class NameKind(Flag):
 
 
 def known_names(kind: NameKind, given: Mapping[str, str], patience: timedelta = _TIMEOUT) -> list[str]:
-    """The names that are found within `patience`: a mount may hang. Never raises.
+    """Return the names of this kind that are found within `patience`, since a mount may hang. Never raises.
 
     :param given: the options on the command line, by the name of the parameter.
     """
@@ -42,7 +47,7 @@ def known_names(kind: NameKind, given: Mapping[str, str], patience: timedelta = 
         with suppress(Exception):  # the command itself will say what is wrong
             config = given_path(given["config"]) if "config" in given else None
             settings = load_settings(
-                os.environ, {n: given.get(n) for n in ("state_dir", "repository")}, config
+                os.environ, {n: given.get(n) for n in ("state_dir", "repository", "cluster")}, config
             )
             found.extend(filter(_PLAIN.fullmatch, _names(kind, settings)))
 
@@ -78,7 +83,7 @@ def _operations(settings: Settings) -> list[Path]:
 
 
 def _stored(settings: Settings) -> set[tuple[str, str]] | None:
-    """Job and id of each snapshot in a directory repository; None for other stores."""
+    """Return the job and id of each snapshot in a directory repository, or None for other stores."""
     if not settings.repository or "://" in settings.repository:
         return None
     commits = Path(settings.repository).glob(

@@ -9,10 +9,11 @@ from collections.abc import Iterable, Iterator
 import click
 
 from cw_snapshot.cli.base.command import CliCommand
+from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.errors.base import EXIT_MEANING
 
 _LITERAL = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "~": r"\(ti", "^": r"\(ha"})
-"""groff would print these as typographic characters, which can't be pasted into a shell."""
+"""Escapes for characters that groff would print in a typographic form, which can't be pasted into a shell."""
 
 _FILES = (
     ("/etc/cw-snapshot/config.yaml", "Settings. CW_SNAPSHOT_* variables override them, and options both."),
@@ -21,9 +22,11 @@ _FILES = (
 
 
 def pages(ctx: click.Context, summary: str, version: str) -> Iterator[tuple[str, str]]:
-    """File name and roff source for the context's command and every command below it."""
+    """Yield the file name and roff source of the page of the context's command, and of every command below
+    it.
+    """
     yield f"{_name(ctx)}.1", "\n".join(_page(ctx, summary, version)) + "\n"
-    for child, about in _children(ctx):
+    for child, about in subcommands(ctx):
         yield from pages(child, about, version)
 
 
@@ -31,11 +34,12 @@ def _name(ctx: click.Context) -> str:
     return ctx.command_path.replace(" ", "-")
 
 
-def _children(ctx: click.Context) -> Iterator[tuple[click.Context, str]]:
-    if isinstance(group := ctx.command, click.Group):
-        for item in group.shell_complete(ctx, ""):
-            if child := group.get_command(ctx, item.value):
-                yield click.Context(child, ctx, item.value), item.help or ""
+def subcommands(ctx: click.Context) -> Iterator[tuple[click.Context, str]]:
+    """Yield a context and the summary for each visible command directly below the context's command."""
+    if isinstance(group := ctx.command, CommandGroup):
+        for name, summary in group.summaries().items():
+            if child := group.get_command(ctx, name):
+                yield click.Context(child, ctx, name), summary
 
 
 def _text(line: str) -> str:
@@ -62,11 +66,14 @@ def _page(ctx: click.Context, summary: str, version: str) -> Iterator[str]:
             yield from (".RS 2", ".nf", *map(_text, paragraph.splitlines()[1:]), ".fi", ".RE")
         else:
             yield _text(" ".join(paragraph.split()))
-    yield from _table("OPTIONS", filter(None, (p.get_help_record(ctx) for p in command.get_params(ctx))))
     if isinstance(command, CliCommand):
+        for title, records in command.option_sections(ctx).items():
+            yield from _table(title.upper(), records)
         yield from _table("EXIT STATUS", command.exit_statuses())
-    else:
-        yield from _table("COMMANDS", ((f"{_name(child)}(1)", about) for child, about in _children(ctx)))
+    elif isinstance(command, CommandGroup):
+        yield from _table("OPTIONS", filter(None, (p.get_help_record(ctx) for p in command.get_params(ctx))))
+        for title, commands in command.sections().items():
+            yield from _table(title.upper(), ((f"{_name(ctx)}-{n}(1)", text) for n, text in commands.items()))
         yield from _table("EXIT STATUS", ((str(int(code)), text) for code, text in EXIT_MEANING.items()))
     if ctx.parent is None:
         yield from _table("FILES", _FILES)

@@ -1,4 +1,6 @@
-"""HTML in which every plain string stays text, and the page's style, script and content security policy."""
+"""Build HTML safely: every plain string is escaped. Also loads the page's style and script, and derives its
+content security policy.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from cw_snapshot.cli.base.tables import printable
 
 
 class Html(str):
-    """Markup. Any other string gets escaped."""
+    """A string that is already markup. :func:`tag` escapes every other string."""
 
 
 def _text(value: str) -> str:
@@ -21,7 +23,7 @@ def _text(value: str) -> str:
 
 
 def tag(selector: str, *children: str, **attributes: object) -> Html:
-    """An element.
+    """Return an HTML element.
 
     :param selector: its name and classes, as in `p.dim.small`.
     :param attributes: an underscore in a name stands for a dash.

@@ -1,4 +1,4 @@
-"""The status page: one self-contained HTML document, with what is at risk first. Pure."""
+"""Render the status page: one self-contained HTML document that shows the jobs at risk first. No I/O."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _TITLES = {
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
 _LONGEST = 1500
-"""Characters of a command or message."""
+"""Commands and messages are truncated to this many characters."""
 _PROBLEMS = 3
 """How many problems show without a click."""
 
 
 def render(found: StatusOverview) -> bytes:
-    """The page, in UTF-8."""
+    """Return the page, in UTF-8."""
     level, headline = _headline(found)
     head = tag(
         "head",
@@ -154,7 +154,9 @@ def _running(found: StatusOverview) -> Iterator[Html]:
 
 
 def _events(job: JobOverview) -> list[TimelineEvent]:
-    """Newest first. A take that succeeded appears as its snapshot."""
+    """Return a job's snapshots and other operations, newest first. A take that succeeded appears as its
+    snapshot.
+    """
     others = [op for op in job.operations if op.failed or not (op.runs or op.kind == "take")]
     return sorted([*(job.snapshots or []), *others[-RECENT:]], key=lambda event: event.at)[::-1]
 
@@ -169,7 +171,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     keys = {
         "good": "snapshot (taller: longer pause)",
         "bad": "failure",
-        "move": "move or restore",
+        "move": "migration or restore",
         "gap": "unsaved work",
     }
     hint = "Filter by job, label, node or message"

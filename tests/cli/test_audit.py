@@ -100,12 +100,14 @@ RECORDED = {
     "take": "take",
     "restore": "restore",
     "migrate": "migrate",
+    "settle": "settle",
     "recover": "recover",
     "stop": "stop",
     "abort": "abort",
     "gpu-back": "gpu-back",
     "drill": "drill",
     "rm": "delete",
+    "rm-job": "remove",
     "pin": "pin",
     "unpin": "unpin",
     "show, repo diff": "reveal",
@@ -122,6 +124,8 @@ RECORDED = {
 """Commands that reveal or copy memory, or change jobs, snapshots or keys, with their actions."""
 UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
+    "status-page": "it shows no memory",
+    "network test, network plugin-path, goodput": "they touch no job and no snapshot",
     "doctor, completion, policy check, policy explain": "they touch no job and no snapshot",
     "agent, policy run": "each thing that they do has its own line",
     "setup-criu, kubernetes-peers, lab": "they set up a machine, which has no trail yet",
@@ -139,7 +143,7 @@ def commands(group: click.Group, *above: str) -> Iterator[str]:
 
 def test_every_command_is_recorded_or_has_a_reason() -> None:
     assert sorted(commands(main)) == sorted(", ".join([*RECORDED, *UNRECORDED]).split(", "))
-    manual = (Path(__file__).parents[2] / "docs/guides/users.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text()
     assert [action for action in RECORDED.values() if f"`{action}`" not in manual] == []
 
 
@@ -175,4 +179,5 @@ def test_what_reveals_copies_or_changes_leaves_lines(
         pass
     assert ends("report", "latest", "--output", str(tmp_path)) == [("report", None)]
     assert ends("abort", "latest") == [("abort", None)]
+    assert ends("settle", "llama") == ends("migrate", "llama", "--settle") == [("settle", None)]
     assert "made-up" not in (state / "audit.jsonl").read_text()

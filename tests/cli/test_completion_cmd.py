@@ -49,6 +49,10 @@ def test_what_is_offered(snapshot: str, tmp_path: Path, monkeypatch: pytest.Monk
         "repo export a ": ["FILES"],
         "run -- python --j": ["FILES"],
         "lab up --nodes ": [],
+        "rm-job done ": ["done", "llama"],
+        "network ": ["test", "plugin-path"],
+        "recover j --cluster /nowhere --spares ": [],
+        "recover j --spares ": ["m2", "n1"],
         "undo ": [],
     }
     assert {line: offered(line) for line in expected} == expected

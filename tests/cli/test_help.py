@@ -13,7 +13,8 @@ GROUPS = {
     "repo": [name for name in REPO_COMMANDS if name != "key"],
     "repo key": ["list", "add", "remove"],
     "policy": list(POLICY_COMMANDS),
-    "lab": ["up", "status", "down", "cut", "mend"],
+    "lab": ["up", "status", "down", "cut", "reconnect"],
+    "network": ["test", "plugin-path"],
 }
 NAMES = [[name] for name in COMMANDS if name not in GROUPS]
 NAMES += [[*group.split(), name] for group, names in GROUPS.items() for name in names]
@@ -38,6 +39,14 @@ def test_the_list_of_commands() -> None:
     for name, text in COMMANDS.items():
         assert name in done.output
         assert text in done.output
+
+
+def test_own_options_come_first() -> None:
+    text = CliRunner().invoke(main, ["take", "--help"]).output
+    places = [
+        text.index(f"\n{line}") for line in ("  --force", "  --json", "Settings:", "  --repo", "  --config")
+    ]
+    assert places == sorted(places)
 
 
 def test_unknown_command() -> None:

@@ -98,7 +98,7 @@ def test_without_the_profiler_the_verdict_is_unknown(run: Run, pair: Pair) -> No
         ("--test --nodes a", "two nodes"),
         ("--test job", "one of"),
         ("--plugin --profiler", "one of"),
-        ("job --nodes a,b", "only with --test"),
+        ("job --nodes a,b", "only with `network test`"),
         ("--test --nodes a,b --watch", "only with JOB"),
         ("--test --nodes a,b --factor nan", "more than 1"),
         ("--test --nodes a,b --within soon", "--within"),

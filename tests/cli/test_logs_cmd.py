@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.cli import logs_cmd
+from cw_snapshot.coordinator.node.jobs import logs
 from cw_snapshot.coordinator.node.jobs.logs import BLOCK, LogBlock, LogGoneError, read_log
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from tests.cli.conftest import Run
@@ -44,6 +44,6 @@ def test_json_is_printed_block_by_block(
             raise LogGoneError(path=ended_job.log, job=job)
         return read_log(store, job, offset, tail)
 
-    monkeypatch.setattr(logs_cmd, "read_log", failing)
+    monkeypatch.setattr(logs, "read_log", failing)
     done = run("logs", "done", "--json")
     assert done.code == 6 and done.json["cut_short"] and len(done.json["output"]) == 1 + BLOCK // 3

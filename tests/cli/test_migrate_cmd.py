@@ -20,7 +20,7 @@ def job(state, ended_job):
         ("train --from n1 --to n2", "already runs on n2"),
         ("train --from n1,n2 --to n3", "one node for each"),
         ("train --from n1,n2 --to n3 --to n3", "n3 is named twice"),
-        ("train --from n1 --assume-dead n1", "needs --settle"),
+        ("train --from n1 --assume-dead n1", "an option of `settle`"),
         ("train --settle --from n1", "omit --from"),
         ("done --from n1", "started without --nodes"),
     ],

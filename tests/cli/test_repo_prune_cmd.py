@@ -44,7 +44,7 @@ def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
     with TreeWriter(opened, LocalBroker(opened.load_index()), threads=1, memory=128 << 20) as writer:
         writer.add_stream("mem", PieceSource([(0, random_pages(8))]), lane="mem")
         writer.finish({})
-    assert "32.0 KiB too new to be condemned" in run("repo", "prune").out
+    assert "32.0 KiB too new to delete" in run("repo", "prune").out
     for _ in range(2):
         assert run("repo", "prune", "--alone", "--grace", "0").code == 0
     assert {path.name for path in repository.rglob("*") if path.is_file()} == {"config"}
@@ -54,7 +54,7 @@ def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
     ("words", "code", "said"),
     [
         (["--grace", "5m"], 2, "nobody else"),
-        (["--grace", "soon"], 2, "--grace"),
+        (["--grace", "soon"], 2, "--free-after"),
         (["--keep-within", "-1d"], 2, "--keep-within"),
         (["--keep-within", "6m"], 2, "months or minutes"),
         (["--keep-last", "-1"], 2, "--keep-last"),

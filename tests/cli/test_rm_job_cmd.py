@@ -20,7 +20,7 @@ from tests.cli.conftest import Run
 
 def test_only_the_option_removes_a_job(run: Run, ended_job: JobRecord, snapshot: str, state: Path) -> None:
     mistaken = run("rm", "done")
-    assert mistaken.code == 6 and "rm --job done" in mistaken.err
+    assert mistaken.code == 6 and "rm-job done" in mistaken.err
     assert run("rm").code == run("rm", "best", "--job", "done").code == run("rm", "--job", "..").code == 2
     assert run("rm", "--job", "done", "--job", "llama").code == 6
     with job_lock(JobStore(state).lock_path("done"), "done"):

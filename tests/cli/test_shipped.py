@@ -33,7 +33,7 @@ def manual(tmp_path: Path) -> Path:
 
 def test_man_shows_a_page(manual: Path) -> None:
     page = quietly("man", "cw-snapshot", "take", MANPATH=str(manual), LC_ALL="C.UTF-8")
-    assert " cw-snapshot take llama --on-signal USR1 --grace 60s --stop\n" in page
+    assert " cw-snapshot take llama --on-signal USR1 --notice-period 60s --stop\n" in page
     assert "--max-pause DURATION" in page
     assert re.search(r"EXIT STATUS.*\n +10 +the job may be harmed", page, re.DOTALL)
 

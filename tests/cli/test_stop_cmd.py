@@ -24,7 +24,7 @@ def test_ended(run: Run, ended_job: JobRecord) -> None:
 def test_grace(run: Run, ended_job: JobRecord, grace: str) -> None:
     done = run("stop", "done", f"--grace={grace}")
     assert done.code == 2
-    assert "--grace" in done.err
+    assert "--kill-after" in done.err
 
 
 def test_dead_nodes_of_a_job_that_has_none(run: Run, ended_job: JobRecord) -> None:
@@ -34,7 +34,7 @@ def test_dead_nodes_of_a_job_that_has_none(run: Run, ended_job: JobRecord) -> No
 def test_a_grace_that_is_too_long(run: Run, ended_job: JobRecord) -> None:
     done = run("stop", "done", "--grace", "99999999999999d")
     assert done.code == 2
-    assert "--grace" in done.err
+    assert "--kill-after" in done.err
 
 
 def test_of_a_job_that_is_being_restored(run: Run, ended_job: JobRecord, state: Path) -> None:

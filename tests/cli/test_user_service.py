@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.cli import user_service
 from cw_snapshot.cli.base import user_client, user_limits
-from cw_snapshot.cli.base.user_rules import UserRequest, check
+from cw_snapshot.cli.base.user_rules import ALLOWED, UserRequest, check
 from cw_snapshot.cli.main import main
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 
@@ -32,6 +32,7 @@ from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
             "stop j --assume-dead a",
         ),
         *("run --job-id al.j --user root x", "run --job-id al.j --nodes a x", "run --job-id alma.j x"),
+        *("settle j", "status-page", "network test", "take j --notice-period 1s", "take j --grace 1s"),
         *("run --job-id al.j --job-id j x", "run --job-id al.j --label kubernetes.pod=p x"),
     ],
 )
@@ -41,7 +42,20 @@ def test_what_is_for_root(line: str) -> None:
     assert raised.value.exit_code is ExitCode.NOT_PERMITTED
 
 
-@pytest.mark.parametrize("line", ["ps -a --json", "run --job-id al.j pip --user", "restore s --nodes a"])
+@pytest.mark.parametrize("command", ALLOWED)
+def test_no_user_names_a_cluster_file(command: str) -> None:
+    for words in (["--cluster", "file"], ["--cluster=file"], ["--clus=file"]):
+        with pytest.raises(CwError, match=r"Only root may use|No such option"):
+            check(main, [command, *words], ["al"], nodes=True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("ps -a --json", "run --job-id al.j pip --user", "restore s --nodes a", "rm-job a b", "rm --job a"),
+        *("stop j --grace 1s", "stop j --kill-after 1s", "take j --dry-run", "restore s --dry-run"),
+    ],
+)
 def test_what_is_for_users(line: str) -> None:
     check(main, line.split(), ["al"], nodes=True)
 

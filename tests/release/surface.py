@@ -55,6 +55,7 @@ def commands(context: click.Context) -> Iterator[tuple[str, list[str]]]:
         facts += parameter_facts(parameter, names)
     statuses = command.get_help(context).partition("EXIT STATUS")[2]
     facts += [f"exits with {code}" for code in re.findall(r"^  (\d+) ", statuses, re.MULTILINE)]
+    facts += [f"exits with {int(code)}" for code in getattr(command, "hidden_codes", ())]
     yield context.command_path, sorted(facts)
     if isinstance(command, click.Group):
         for name in command.list_commands(context):

@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.jobs.handle import JobEnvironment
+from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.resume import supervised
-from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
 from cw_snapshot.coordinator.settings import Settings
 
 
@@ -28,8 +29,9 @@ def test_it_is_saved_with_its_gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     JobRecords(tmp_path).cluster.save(ClusterJob("llama", 0, ["n1", "n2"], ["train"], ""))
     request = StartRequest("llama", ["train"], {}, gpu=gpu)
     nothing: Any = None
-    job = SupervisedClusterJob(
-        request, nothing, Settings(tmp_path), nothing, nothing, ["n1", "n2"], print, started_again=False
+    environment = JobEnvironment(JobRecords(tmp_path), Settings(tmp_path), nothing, print)
+    job = supervised.SupervisedJob(
+        job_on("llama", ["n1", "n2"], environment), request, nothing, nothing, False
     )
     assert job.save() == "S"
     assert [(one.stop, one.gpu) for one in asked] == [(True, gpu)]

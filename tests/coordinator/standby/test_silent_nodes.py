@@ -13,13 +13,15 @@ import pytest
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
+from cw_snapshot.coordinator.jobs.handle import JobEnvironment
+from cw_snapshot.coordinator.jobs.lookup import job_on
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import tree_store
-from cw_snapshot.coordinator.resume.supervised_cluster import SupervisedClusterJob
+from cw_snapshot.coordinator.resume.supervised import SupervisedJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.standby import peers
 from cw_snapshot.coordinator.standby.silent_nodes import SilentNodes
@@ -57,10 +59,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         cluster, settings = Cluster.load(file), Settings(lasting / "n2", cluster=file)
         records = JobRecords(settings.state_dir)
         caller = SimpleNamespace(job="job", node="n2", settings=settings, records=records)
-        requeued = SupervisedClusterJob(
-            StartRequest("job", ["x"], {}), None, settings, None, cluster, ["n2"], print, True
-        )
-        for name in ("_LAST_WORD", "CALL"):
+        handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
+        requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, None, requeued=True)
+        for name in ("_OPTIONAL_NODE_TIMEOUT", "CALL_TIMEOUT"):
             short.setattr(jobs, name, timedelta(seconds=0.2))
         short.setattr(deadlines, "SLOW_NODE", timedelta())
 

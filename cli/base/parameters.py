@@ -1,0 +1,39 @@
+"""Kinds of options and arguments that keep former spellings working, and keep the help short."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+
+class SettingOption(click.Option):
+    """An option that overrides a setting. The help lists these after the command's own options."""
+
+
+class RenamedOption(click.Option):
+    """An option with two names. The second is its former spelling, which works but is not in the help."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        record = super().get_help_record(ctx)
+        return record and (record[0].replace(f", {self.opts[1]}", ""), record[1])
+
+
+class UsuallyRequired(click.Argument):
+    """An argument that the help shows as required. Only a hidden, former spelling may leave it out."""
+
+    def get_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [self.human_readable_name]
+
+
+def renamed_option(name: str, parameter: str, *, formerly: str, **attributes: Any) -> Decorator:
+    """Add the option `name`, also accepted as `formerly`, which the command receives as `parameter`."""
+    return click.option(name, formerly, parameter, cls=RenamedOption, **attributes)
+
+
+def plan_option(text: str) -> Decorator:
+    """Add the flag --plan, alias --dry-run, with `text` as its help."""
+    return click.option("--plan", "--dry-run", "plan", is_flag=True, help=text)

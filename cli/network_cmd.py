@@ -1,0 +1,140 @@
+"""`cw-snapshot network`: test the links between nodes, and locate the plugins for NCCL."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.groups import CommandGroup
+from cw_snapshot.cli.base.nodes_option import NodeNames
+from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.coordinator.diagnostics.link_faults import rate_text
+from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.errors import ExitCode, UsageError
+from cw_snapshot.snapshot.native import net_plugin, profiler_plugin
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.diagnostics.link_test import LinkTestReport
+
+_NICS = "^docker,virbr"
+_PARTS = {"pair": "pair", "nic": "NIC", "switch": "switch side"}
+_MAX_FAULTS_SHOWN = 40
+_MEANINGS = {
+    ExitCode.REFUSED: "the test does not fit into --within, or the nodes share no network",
+    ExitCode.ABORTED: "an agent does not answer in time",
+    ExitCode.NOT_FOUND: "no such node",
+    ExitCode.WARNINGS: "a link is slow",
+    ExitCode.FAILURES: "a link is dead",
+}
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a duration of at most a day, and return it in seconds."""
+    return parse_duration(text, timedelta(days=1)).total_seconds()
+
+
+def link_test_options(*, hidden: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add the options of a link test. `links --test`, the former spelling, has them hidden."""
+    option = partial(click.option, hidden=hidden)
+    options = (
+        option("--nodes", type=NodeNames(), help="The nodes to test; at least two."),
+        option(
+            "--nics", metavar="NAMES", default=_NICS, help=f"The NICs to test, in NCCL's syntax ({_NICS})."
+        ),
+        option(
+            "--within",
+            type=parse_seconds,
+            metavar="DURATION",
+            default="60s",
+            help="The most time that the test may take (60s).",
+        ),
+        option("--factor", metavar="N", default=2.0, help="Report links N times slower than the others (2)."),
+    )
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        for add in reversed(options):
+            function = add(function)
+        return function
+
+    return decorate
+
+
+@click.group("network", cls=CommandGroup)
+def network_command() -> None:
+    """Test the links between nodes, and locate the plugins for NCCL.
+
+    `cw-snapshot links JOB` shows the links that a running job uses.
+    """
+
+
+@command("test", *_MEANINGS, meanings=_MEANINGS)
+@settings_options("cluster")
+@link_test_options(hidden=False)
+def test_command(context: CommandContext, **options: Any) -> int:
+    """Send traffic between all pairs of NICs, and report slow and dead links.
+
+    The test needs only the agents. It saturates the links, so run it before a job starts.
+
+    \b
+    cw-snapshot network test --nodes n1,n2,n3
+    """
+    return run_network_test(context, **options)
+
+
+@command("plugin-path")
+@settings_options()
+@click.option("--profiler", is_flag=True, help="Print the profiler plugin's path, for NCCL_PROFILER_PLUGIN.")
+def plugin_path_command(context: CommandContext, profiler: bool) -> None:
+    """Print the path of the net plugin, for NCCL_NET_PLUGIN.
+
+    \b
+    export NCCL_NET_PLUGIN=$(cw-snapshot network plugin-path)
+    """
+    print_plugin_path(context, profiler=profiler)
+
+
+network_command.add_command(test_command)
+network_command.add_command(plugin_path_command)
+
+
+def print_plugin_path(context: CommandContext, *, profiler: bool) -> None:
+    path = str(profiler_plugin() if profiler else net_plugin())
+    context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
+
+
+def run_network_test(
+    context: CommandContext, nodes: list[str] | None, nics: str, within: float, factor: float
+) -> int:
+    """Test the links between `nodes`, print the report, and return the exit status."""
+    from cw_snapshot.coordinator.diagnostics.link_test import run_link_test
+
+    if nodes is None or len(nodes) < 2:
+        raise UsageError(what="a link test needs at least two nodes: give --nodes A,B")
+    if not factor > 1:
+        raise UsageError(what="--factor must be more than 1")
+    report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
+    for message in report.notes:
+        note(message)
+    context.emit("links-test", report.to_json(), lambda: _print(report))
+    return int(report.exit_code)
+
+
+def _print(report: LinkTestReport) -> None:
+    found, rows = report.comparison, []
+    for name, paths in found.paths.items():
+        counts = len(found.networks[name]), len(paths), len(found.bad.intersection(paths))
+        lowest = min(found.results[path].rate for path in paths)
+        rows.append((name, *map(str, counts), rate_text(found.usual[name]), rate_text(lowest)))
+    print_table(("NETWORK", "NICS", "PATHS", "BAD", "USUAL", "LOWEST"), rows)
+    for fault in report.faults[:_MAX_FAULTS_SHOWN]:
+        nics = truncate(", ".join(fault.nics), 200)
+        click.echo(printable(f"{fault.state} {_PARTS[fault.kind]} {nics}: {fault.evidence}"))
+    if len(report.faults) > _MAX_FAULTS_SHOWN:
+        click.echo(f"and {len(report.faults) - _MAX_FAULTS_SHOWN} more; --json lists all")
+    if not report.faults:
+        click.echo("no link is worse than the others")

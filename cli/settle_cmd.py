@@ -1,0 +1,77 @@
+"""`cw-snapshot settle`: finish an interrupted migration."""
+
+from __future__ import annotations
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.coordinator.jobs.lookup import find_job
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.errors import ExitCode, UsageError
+
+_OUTCOMES = {
+    None: "no migration is open",
+    "went": "the migration is committed",
+    "ended": "the migration is aborted",
+}
+
+
+@command(
+    "settle",
+    ExitCode.REFUSED,
+    ExitCode.ABORTED,
+    ExitCode.NOT_FOUND,
+    ExitCode.HARMED,
+    meanings={
+        ExitCode.OK: "the migration is committed or aborted on all nodes, or none was open",
+        ExitCode.REFUSED: "another command is working on the job",
+        ExitCode.ABORTED: "interrupted, or a node does not answer; run it again",
+        ExitCode.NOT_FOUND: "no such job or node",
+        ExitCode.HARMED: "the job waits for a node, or may be harmed; the message says what to do",
+    },
+)
+@settings_options("cluster")
+@click.option(
+    "--assume-dead",
+    multiple=True,
+    metavar="NODE",
+    help="Assume that this unreachable node is off and stays off; may be repeated.",
+)
+@click.argument("job")
+def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: str) -> None:
+    """Finish an interrupted migration of JOB: commit it or abort it on all nodes.
+
+    You need this only if `migrate` died or lost a node, and a message asks for it. It is safe to repeat.
+    """
+    settle_migration(context, job, assume_dead)
+
+
+def nodes_of(context: CommandContext, job: str) -> list[str]:
+    """Return the nodes of a job that can be migrated.
+
+    :raises CwError: there is no such job, or it does not run on a cluster.
+    """
+    if (nodes := find_job(job, context.job_environment()).current_nodes()) is None:
+        raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
+    return nodes
+
+
+def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
+    from cw_snapshot.coordinator.cluster.interrupted_migration import settle
+    from cw_snapshot.coordinator.migration.migrate import refuse_if_waiting
+
+    jobs = context.store().cluster
+    with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):
+        nodes_of(context, job)
+        with jobs.lock(job):
+            move = jobs.open_migration(job)
+            settled = settle(jobs, move, context.cluster(), assume_dead=assume_dead) if move else None
+            now = jobs.find(job)
+        assert now is not None
+        for line in refuse_if_waiting(now, settled) if settled else ():
+            note(f"note: {line}")
+    verdict = settled.verdict.value if settled else None
+    text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {', '.join(dict.fromkeys(now.nodes))}"
+    context.emit(
+        "migrate-settle", {"job": job, "verdict": verdict, "nodes": now.nodes}, lambda: click.echo(text)
+    )

@@ -1,0 +1,78 @@
+"""`cw-snapshot status-page`: write the status page of all jobs."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.tables import size_text
+from cw_snapshot.coordinator.settings import parse_duration
+from cw_snapshot.errors import ExitCode, UsageError
+
+
+@command("status-page", ExitCode.REFUSED, meanings={ExitCode.REFUSED: "the file exists; nothing was written"})
+@settings_options("repository", "cluster")
+@click.option("--output", metavar="FILE|-", help="File, folder, or - for stdout (default: this folder).")
+@click.option("--force", is_flag=True, help="Replace the file if it exists.")
+@click.option("--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the store (30s).")
+def status_page_command(
+    context: CommandContext, output: str | None, force: bool, timeout: str | None
+) -> None:
+    """Write the status page of all jobs: cw-snapshot-report.html.
+
+    It shows which jobs are at risk, what a failure now would cost, running operations, and each job's
+    snapshots and failures. The page and stderr name whatever could not be read; the exit status is still 0.
+    `policy run --page` serves the same page.
+    """
+    write_status_page(context, output, timeout, force=force)
+
+
+def output_file(output: str | None, name: str, *, force: bool) -> Path | None:
+    """Return the file that --output names, or None for stdout. In a folder, the file is called `name`.
+
+    :raises ReportExistsError: the file exists, and `force` is off.
+    """
+    from cw_snapshot.coordinator.inspect.report_bundle import ReportExistsError
+
+    if output == "-":
+        return None
+    target = absolute(output or ".")
+    if target.is_dir():
+        target /= name
+    if target.exists() and not force:
+        raise ReportExistsError(path=target)
+    return target
+
+
+def write_status_page(
+    context: CommandContext, output: str | None, timeout: str | None, *, force: bool
+) -> None:
+    from cw_snapshot.cli.status_page.page import render
+    from cw_snapshot.coordinator.inspect.overview import read_overview
+    from cw_snapshot.coordinator.inspect.report_bundle import write_private
+    from cw_snapshot.coordinator.inspect.risk import RiskLevel
+
+    context.store()
+    if output == "-" and context.json:
+        raise UsageError(what="--output - and --json both need stdout; give only one")
+    try:
+        limit = parse_duration(timeout or "30s")
+    except ValueError as error:
+        raise UsageError(what=f"--timeout: {error}") from error
+    target = output_file(output, "cw-snapshot-report.html", force=force)
+    found = read_overview(context.settings, limit)
+    for problem in found.unread:
+        note(f"warning: {problem}")
+    if target is None:
+        sys.stdout.buffer.write(render(found))
+        return
+    size = write_private(render(found), target, force=force)
+    at_risk = [verdict.job.id for verdict in found.jobs if verdict.level is RiskLevel.RISK]
+    context.emit(
+        "report-html",
+        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread},
+        lambda: click.echo(f"{target}  [{size_text(size)}, for root alone]"),
+    )
