@@ -18,7 +18,6 @@ from typing import Any
 from cw_snapshot.lab import labs
 from tests.engine import Engine
 from tests.prefork import forked
-from tests.prefork import forked
 
 TODAY = Path(sys.executable)
 _ROOT = Path(__file__).parents[2]
@@ -47,8 +46,6 @@ class Command:
     def __call__(self, command: str, *words: str | Path, exits: int | None = 0) -> Any:
         """Run it with --json and return the document."""
         line = self._line(command, "--json", *words)
-        if self.python == TODAY:
-            line = forked(line)
         if self.python == TODAY:
             line = forked(line)
         return json.loads(output_of(*line, exits=exits, env=self.engine.environment, cwd=self.engine.folder))
