@@ -59,7 +59,7 @@ def _print(findings: list[Finding]) -> None:
 
 
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)
-@settings_options("repository")
+@settings_options("repository", "cluster")
 @click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
 def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check this machine, the configured repository and cluster file, and find leftovers of dead operations.

@@ -52,7 +52,7 @@ class NotPermittedError(CwError):
 class NoStateDirError(CwError):
     """The state directory {path} can't be used: {why}.
 
-    Fix: if it is full, `cw-snapshot rm --job JOB` deletes the logs of an ended job. Otherwise root must free
+    Fix: if it is full, `cw-snapshot rm-job JOB` deletes the logs of an ended job. Otherwise root must free
     space, repair the directory, or choose another with --state-dir or CW_SNAPSHOT_STATE_DIR.
     """
 
@@ -211,7 +211,7 @@ def job_lock(path: Path, job: str) -> Iterator[None]:
             _lock(fd)
         except BlockingIOError as error:
             raise BusyError(job=job, evidence=_lock_holder(fd)) from error
-        if not os.fstat(fd).st_nlink:  # `rm --job` had it, and the next command locks a new file
+        if not os.fstat(fd).st_nlink:  # `rm-job` had it, and the next command locks a new file
             raise BusyError(job=job)
         yield
     finally:

@@ -128,7 +128,7 @@ class SystemFailedError(CwError):
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             self.fix = (
                 "free space on that disk, or ask root to. In the state directory, "
-                "`cw-snapshot rm --job JOB` deletes the logs of an ended job."
+                "`cw-snapshot rm-job JOB` deletes the logs of an ended job."
             )
 
 

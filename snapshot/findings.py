@@ -54,6 +54,11 @@ class Finding:
         return f"{text}; fix: {self.fix}" if self.fix else text
 
 
+def refusal(code: str, what: str, evidence: str, fix: str) -> Finding:
+    """Return a finding that refuses the take or restore."""
+    return Finding(code, Severity.REFUSAL, what, evidence, fix)
+
+
 def refusals(findings: Iterable[Finding]) -> list[Finding]:
     return [f for f in findings if f.severity is Severity.REFUSAL]
 

@@ -24,7 +24,7 @@ _LONGEST = timedelta(days=365_000)
 class GoodputInputsError(CwError):
     """The goodput inputs in {path} can't be used.
 
-    Fix: correct the listed errors. `cw-snapshot policy explain --goodput --print-inputs` prints a file to
+    Fix: correct the listed errors. `cw-snapshot goodput --print-inputs` prints a file to
     start from; it is not a policy file.
     """
 
@@ -129,7 +129,7 @@ class GoodputInputs:
 
     def to_yaml(self) -> str:
         lines = [
-            "# Edit, then run: cw-snapshot policy explain --goodput FILE",
+            "# Edit, then run: cw-snapshot goodput FILE",
             f"\n# {_FIELDS['example'][1]}\nexample: {self.example}",
         ]
         for name, given in self.values.items():

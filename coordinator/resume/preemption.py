@@ -69,7 +69,7 @@ class PreemptionNotice:
         try:
             return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), log)
         except ValueError as error:
-            raise UsageError(what=f"--grace: {error}") from error
+            raise UsageError(what=f"--notice-period: {error}") from error
 
     def listen(self) -> None:
         """From now on, record the signal instead of exiting. It may come early or repeatedly."""

@@ -12,7 +12,8 @@ from cw_snapshot.errors import CwError, ExitCode
 class NoSparesError(CwError):
     """Job {job} needs more spare nodes than there are: {count} needed, {found} found.
 
-    Fix: free or add a node and start its agent, or name nodes with --to; see docs/guides/failures.md.
+    Fix: free or add a node and start its agent, or name nodes with `recover --spares` or `migrate --to`;
+    see docs/guides/failures.md.
     """
 
     code = "no-spares"

@@ -209,7 +209,7 @@ static void drop(const struct options *o, long long size, const char *newest, lo
 	cut.dropped += size - cut.rest + unwritten - (count - skipped);
 	int length = snprintf(notice, sizeof(notice),
 			      "cw-snapshot: %lld bytes of output were dropped here: no room for this log. "
-			      "`cw-snapshot rm --job JOB` frees that of an ended job.\n",
+			      "`cw-snapshot rm-job JOB` frees that of an ended job.\n",
 			      cut.dropped);
 	fcntl(file, F_SETFL, 0); /* with O_APPEND, pwrite appends */
 	long long said = pwrite(file, notice, (size_t)length, cut.at);

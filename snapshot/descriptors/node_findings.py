@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.descriptors.needs import NodeNeeds
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_path, stat_path
@@ -21,10 +21,6 @@ _HUGE_PAGES = Path("/sys/kernel/mm/hugepages")
 _ELSEWHERE = "or restore on another node"
 
 
-def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
-
-
 def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     """Yield a refusal for each need that this node does not meet, except for file locks (see :mod:`.locks`).
     Call it in the job's network namespace.
@@ -32,23 +28,23 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     for path, mode in ((one["path"], one["mode"]) for one in needs.special_files):
         if why := _difference(path, mode, root):
             what = "a device or symbolic link that the job has open is missing or has changed"
-            yield _refuse("special-file", what, f"{path}: {why}", f"put it back, {_ELSEWHERE}")
+            yield refusal("special-file", what, f"{path}: {why}", f"put it back, {_ELSEWHERE}")
     for path in needs.deleted_in:
         if why := _why_not_writable(Path(path), root):
             what = "criu can't recreate the job's deleted files in their folder"
-            yield _refuse("deleted-file", what, why, "make it a writable folder")
+            yield refusal("deleted-file", what, why, "make it a writable folder")
     for path in needs.filled_fifos:
         with suppress(OSError):
             if holder := next(holders.of_file(path, stat_path(path, root)), None):
                 what = "a FIFO is still open, so the job could read its unread bytes twice"
-                yield _refuse("fifo-in-use", what, f"{path}, by {holder}", "end that process first")
+                yield refusal("fifo-in-use", what, f"{path}, by {holder}", "end that process first")
     for name in needs.abstract_names:
         yield from _check_abstract_name(name)
     if needs.interfaces:
         here = {text for index, name in socket.if_nameindex() for text in (name, f"#{index}")}
         for interface in sorted(set(needs.interfaces) - here):
             what = "a socket of the job is bound to a network interface that is not here"
-            yield _refuse("no-such-interface", what, interface, f"add the interface, {_ELSEWHERE}")
+            yield refusal("no-such-interface", what, interface, f"add the interface, {_ELSEWHERE}")
     for kind, _, port in (one.partition(":") for one in needs.dual_stack):
         yield from bound_ports.findings([{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}"}])
     for one in needs.huge_pages:
@@ -92,7 +88,7 @@ def _check_abstract_name(typed: str) -> Iterator[Finding]:
                 for line in (procfs.PROC / "thread-self/net/unix").read_bytes().split(b"\n")
             )
             sockets = {f"socket:[{int(row[6])}]" for row in rows if row[7:] == [text]}
-            yield _refuse(
+            yield refusal(
                 "socket-name-in-use",
                 "the abstract name of a unix socket of the job is in use here",
                 f"{os.fsdecode(text)}, {holders.describe_first(holders.find(sockets.__contains__))}",
@@ -113,7 +109,7 @@ def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
         }
         free = count["free"] - count["resv"] + max(0, count["nr_overcommit"] - count["surplus"])
     if free < size // page:
-        yield _refuse(
+        yield refusal(
             "huge-pages",
             "this node has too few free huge pages for the job",
             f"{size // page} of {page >> 10} KiB needed, {free} free",

@@ -1,4 +1,4 @@
-"""`rm --job` and `keep_ended_jobs_for` remove ended jobs, and nothing else."""
+"""`rm-job` and `keep_ended_jobs_for` remove ended jobs, and nothing else."""
 
 from __future__ import annotations
 
@@ -58,6 +58,6 @@ def test_jobs_expire_by_their_end(ended_job: JobRecord, state: Path) -> None:
 def test_what_a_move_has_left_stays(run: Run, ended_job: JobRecord, state: Path, name: str) -> None:
     (left := JobStore(state).folder("done") / name).write_text("{}")
     refused = run("rm", "--job", "done")
-    assert refused.code == 3 and "--settle" in refused.err
+    assert refused.code == 3 and "settle" in refused.err
     list(removal.expire(Settings(state), time.time() + 60))
     assert left.exists() and Path(ended_job.log).exists()

@@ -84,8 +84,8 @@ def errors(classes: set[Any]) -> dict[str, list[int]]:
 
 def finding_codes(source: str) -> Iterator[str]:
     """The first arguments of `Finding`, and of the module's functions that begin with a `code`."""
-    if "Finding(" in source:
-        makers = {"Finding", *re.findall(r"def (\w+)\(\s*code: str", source)}
+    if "Finding" in source:
+        makers = {"Finding", "refusal", *re.findall(r"def (\w+)\(\s*code: str", source)}
         for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(ast.Name(name), [ast.Constant(str(code)), *_]) if name in makers:

@@ -121,5 +121,5 @@ def test_a_disk_that_something_else_has_filled(engine: Engine, small: Path) -> N
     log = small / "jobs/job/0/output.log"
     eventually("it goes on", lambda: log.read_bytes().endswith(b"\nalive\n"))
     assert NOTICE.search(log.read_bytes())
-    assert "rm --job" in engine.run("take", "job").err
+    assert "rm-job" in engine.run("take", "job").err
     (small / "other").unlink()

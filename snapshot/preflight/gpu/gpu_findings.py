@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.gpu import forks
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
@@ -45,10 +45,6 @@ _BYTES_PER_TABLE_BYTE = 512
 """A 4 KiB page has an entry of 8 bytes, in the process and again in its shadow."""
 
 
-def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
-
-
 def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0) -> list[Finding]:
     """Return findings about uses of GPUs that are known to break a take.
 
@@ -60,7 +56,7 @@ def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable
     copied = sum(gpu.used for gpu in gpus)
     found = [finding for one in using for finding in _check_process(one, gpus, copied)]
     found += [
-        _refuse(
+        refusal(
             "gpu-mig",
             "the driver can't checkpoint processes on a partitioned GPU (MIG)",
             gpu.uuid,
@@ -71,7 +67,7 @@ def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable
     ]
     if using and (server := mps_server(pids, serves=lambda server: _may_serve(server, gpus))):
         found.append(
-            _refuse(
+            refusal(
                 "gpu-mps",
                 "MPS runs on the job's GPUs, and the driver can't checkpoint its clients",
                 f"pid {server} (nvidia-cuda-mps)",
@@ -96,7 +92,7 @@ def check_driver() -> Iterator[Finding]:
     """Yield a refusal if the GPU driver can't checkpoint processes at all."""
     why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
     if why:
-        yield _refuse("gpu-driver", "the driver can't checkpoint processes", why, fix)
+        yield refusal("gpu-driver", "the driver can't checkpoint processes", why, fix)
 
 
 def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]) -> list[Finding]:
@@ -113,7 +109,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
         parent = int(one.status.get("PPid", 0))
         forked = parent in using and parent not in pids
         found.append(
-            _refuse(
+            refusal(
                 "gpu-inherited",
                 "a process has a GPU's device files open and does not use CUDA; criu can't dump them",
                 f"pid {one.member.pid} ({one.comm})" + (f", a child of pid {parent}" if forked else ""),
@@ -130,7 +126,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
         names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(one.member.pid)}
     shared = [m.name for m in one.mappings if m.name.startswith("/dev/shm/nccl-")]
     if evidence := [name for name in names if name.startswith(_NCCL_THREADS)] + shared:
-        yield _refuse(
+        yield refusal(
             "nccl",
             "the job has an NCCL communicator, which no driver can checkpoint",
             f"{who} {evidence[0]}",
@@ -151,7 +147,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             _START_FIX,
         )
     if ipc := [name for name in one.files if name.startswith(_IPC)]:
-        yield _refuse(
+        yield refusal(
             "cuda-ipc",
             "the process shares GPU memory or events with others, which the driver can't checkpoint",
             f"{who} {ipc[0]}",
@@ -159,7 +155,7 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
         )
     # Each CUDA context maps this device once.
     if (mapped := sum(m.name == _UVM for m in one.mappings)) > (contexts := _contexts(one, gpus)):
-        yield _refuse(
+        yield refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",
             f"{who} maps {_UVM} {mapped} times; GPUs in use: {contexts}",
@@ -251,7 +247,7 @@ def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.Mem
     fix = "raise the job's memory limit, or free memory elsewhere"
     if needed > left:
         what = "the job's GPU memory does not fit into the host memory that is left"
-        return _refuse("gpu-host-memory", what, evidence, fix)
+        return refusal("gpu-host-memory", what, evidence, fix)
     what = "the job's GPU memory fits into host memory"
     # With memory.oom.group the pause is longer instead, and shadow_budget.py says so.
     if any(needed + rewritable > group.headroom - reserve(group) for group in groups if not group.kills_all):

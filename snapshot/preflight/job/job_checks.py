@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.descriptors import pipes
 from cw_snapshot.snapshot.files import contents as carried_files
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
 from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
-from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
+from cw_snapshot.snapshot.findings import Finding, merge_similar, refusal
 from cw_snapshot.snapshot.kernel import procfs, rseq
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, scan_finds_guards
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -98,15 +98,11 @@ def check_job(
     return sorted(findings, key=lambda f: -f.severity)
 
 
-def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
-
-
 def _check_process(one: ProcessInfo, criu: Criu) -> Iterator[Finding]:
     who = one.who
     if rseq.kernel_too_old() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
-        yield _refuse("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
+        yield refusal("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
     yield from watches.findings(one)
     yield from kernel_file_findings.findings(one)
     yield from lost_state.findings(one)
@@ -122,7 +118,7 @@ def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
     allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
     for file in carried_files.writable_tmpfs_files(one.member.pid, one.descriptors, one.mappings):
         if file.size > allowed:
-            yield _refuse(
+            yield refusal(
                 "file-in-memory",
                 f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be stored in "
                 "the snapshot",
@@ -133,7 +129,7 @@ def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
 
 def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
     if one.status.get("TracerPid", "0") != "0":
-        yield _refuse(
+        yield refusal(
             "traced",
             "a debugger or tracer is attached",
             f"{who} traced by pid {one.status['TracerPid']}",
@@ -141,7 +137,7 @@ def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
         )
     # criu asks the process itself (getsid(2)), in the innermost of its pid namespaces.
     if one.status.get("NSsid", "1").split()[-1] == "0":
-        yield _refuse(
+        yield refusal(
             "session-outside",
             "the leader of its session is outside of its pid namespace; criu can't dump that",
             who,
@@ -158,7 +154,7 @@ def _check_guard_regions(one: ProcessInfo, who: str, criu: Criu) -> Iterator[Fin
                     and mapping.name != "[vsyscall]"
                     and pagemap.guards(mapping.start, mapping.end)
                 ):
-                    yield _refuse(
+                    yield refusal(
                         "guard-region",
                         f"guard regions (MADV_GUARD_INSTALL) are lost by criu {criu.version_text}",
                         f"{who} mapping {mapping.start:x}-{mapping.end:x}",
@@ -171,7 +167,7 @@ def _check_guard_regions(one: ProcessInfo, who: str, criu: Criu) -> Iterator[Fin
 
 def _check_root(tree: Tree) -> Iterator[Finding]:
     if any(m.pid == os.getpid() for m in tree.members):
-        yield _refuse(
+        yield refusal(
             "own-tree",
             "this command is part of the tree: it would stop itself",
             f"pid {os.getpid()} below pid {tree.root.pid}",
@@ -181,7 +177,7 @@ def _check_root(tree: Tree) -> Iterator[Finding]:
     status = procfs.status(tree.root.pid)
     is_kernel_thread = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
     if tree.root.pid <= 2 or is_kernel_thread == "1":
-        yield _refuse(
+        yield refusal(
             "not-a-job",
             "this is init or a kernel thread",
             f"pid {tree.root.pid} ({procfs.read_stat(tree.root.pid).comm})",
@@ -203,7 +199,7 @@ def _check_main_threads(tree: Tree) -> Iterator[Finding]:
             while stat.state in "ZX" and not procfs.has_ended(member.pid) and time.monotonic() < deadline:
                 time.sleep(_POLL.total_seconds())
             if stat.state in "ZX" and not procfs.has_ended(member.pid):
-                yield _refuse(
+                yield refusal(
                     "main-thread-exited",
                     "the main thread has ended while others run; criu can't dump that",
                     f"pid {member.pid} ({stat.comm})",
