@@ -147,7 +147,9 @@ class RestoredFiles:
             )
             missing_paths.create_missing(self.places, places, notes, root)
             to = self._redirect_to
-            return apply(files, pour=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root)
+            return apply(
+                files, write_stored=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root
+            )
 
         edits = self._libraries.supply(write_file) if self._libraries else {}
         if self._changes:
@@ -198,4 +200,4 @@ class RestoredFiles:
         if self._remade:
             self._remade.remove()
         if self._changes:
-            self._changes.end(went=went)
+            self._changes.end(running=went)

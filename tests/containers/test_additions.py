@@ -33,7 +33,7 @@ def test_the_new_container_keeps_what_its_hooks_wrote(
     assert {word in listed for word in (b"nvct-params", b"ld.so.cache", b"nvcr", b"libnvidia")} == {carried}
     new = start(podman, options=like_nvidia(tmp_path, driver="590.44.01"))
     before = sh(new, ADDED)
-    stored.into(new).end(went=True)
+    stored.into(new).end(running=True)
     assert sh(new, f"cat /opt/f; {ADDED}") == f"mine\n{before}"
 
 

@@ -95,11 +95,11 @@ def test_every_kind_of_change_comes_back(podman: Podman) -> None:
     old, new = (start(podman, script, options=["--tmpfs=/mnt"]) for script in (EVERY_KIND, ""))
     name, stored = sh(new, "cat /etc/hostname"), take(old)
     assert stored.metadata["changes"]["bytes"] < 1 << 20
-    stored.into(new).end(went=True)
+    stored.into(new).end(running=True)
     assert sh(new, LISTING) == sh(old, LISTING)
     assert sh(new, "cat /etc/hostname") == name
     third = start(podman, options=["--tmpfs=/mnt"])
-    take(new).into(third).end(went=True)
+    take(new).into(third).end(running=True)
     assert sh(third, LISTING) == sh(old, LISTING)
 
 
@@ -117,7 +117,7 @@ def test_the_pause_reads_only_what_may_have_changed(podman: Podman, monkeypatch:
 
     stored, listing = take(old, meanwhile, ("/opt/mapped",)), sh(old, LISTING)
     assert sorted(read) == ["edited", "mapped", "memory", "new"]
-    stored.into(new := start(podman)).end(went=True)
+    stored.into(new := start(podman)).end(running=True)
     assert sh(new, LISTING) == listing
 
 
@@ -127,7 +127,7 @@ def test_changes_deep_in_settled_folders_are_seen(podman: Podman) -> None:
     )
     script = """cd /opt; echo x > a/s/f; ln b/s/f l; echo y > l; rm l; mv c t; mv d c; mv t d; chmod 700 e/s
         for f in /etc/apt/apt.conf.d/*; do echo >> $f; done"""
-    take(old, lambda: sh(old, script)).into(new := start(podman)).end(went=True)
+    take(old, lambda: sh(old, script)).into(new := start(podman)).end(running=True)
     assert sh(new, LISTING) == sh(old, LISTING)
 
 
@@ -135,7 +135,7 @@ def test_limits_and_losses_are_named_beforehand(podman: Podman, monkeypatch: pyt
     box = start(podman, "mkdir /opt/m; cd /opt/m; touch $(seq 99); chmod 4755 1; head -c 3M /dev/zero > /big")
     (loss,) = TakenChanges(root_of(box)).preflight()
     assert loss.evidence == "/opt/m/1: it loses its setuid or setgid bit"
-    take(box).into(new := start(podman)).end(went=True)
+    take(box).into(new := start(podman)).end(running=True)
     assert stat_path("/opt/m/1", root_of(new)).st_mode == 0o100755
     for limit, value, where in (("MOST_ENTRIES", 80, "/opt/m"), ("MOST_BYTES", 2 << 20, "/big")):
         with monkeypatch.context() as patch:
@@ -169,7 +169,7 @@ def test_later_work_in_the_same_container_is_not_lost(podman: Podman) -> None:
     sh(box, "echo 22 | tee /opt/d/last /opt/d/later")
     with pytest.raises(ContainerUnfitError):
         stored.into(box)
-    stored.into(box, FilePolicy.REWIND).end(went=True)
+    stored.into(box, FilePolicy.REWIND).end(running=True)
     assert sh(box, "cd /opt/d; cat last last.cw-tag later").split() == ["1", "22", "22"]
 
 
@@ -190,11 +190,11 @@ def test_nothing_is_written_into_volumes_or_through_links(podman: Podman, tmp_pa
     assert resolve("/opt/b/f", root) == "/mnt/f"
     with pytest.raises(ForeignLinkError):
         resolve("/proc/1/root/mnt", root)
-    stored.into(new).end(went=True)
+    stored.into(new).end(running=True)
     assert sh(new, "cd /opt; cat a/f b/f c d /mnt/*").split() == [*["new"] * 4, "kept"]
 
 
 def test_a_sandbox_is_written_as_its_user(bubblewrap: Bubblewrap) -> None:
     stored = take(start(bubblewrap, "mkdir /tmp/d; echo 1 | tee /tmp/d/f /dev/shm/f; chmod 500 /tmp/d"))
-    stored.into(new := start(bubblewrap)).end(went=True)
+    stored.into(new := start(bubblewrap)).end(running=True)
     assert sh(new, "cat /tmp/d/f /dev/shm/f; stat -c %u /tmp/d/f").split() == ["1", "1", "1000"]

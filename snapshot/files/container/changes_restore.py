@@ -143,14 +143,14 @@ class RestoredChanges:
             if self._begun and changed <= writer.found:
                 self._mark(_BEGUN, 0)
 
-    def end(self, *, went: bool) -> None:
+    def end(self, *, running: bool) -> None:
         """Close our handles on the container, and mark it as used if the job runs.
 
-        :param went: the restore succeeded, and the job runs.
+        :param running: the restore succeeded, and the job runs.
         """
         self._writer = None
         self._opened.close()
-        if went:
+        if running:
             with suppress(OSError):  # the container may have ended with its job
                 self._mark(_RAN, 1)
                 self._mark(_BEGUN, 0)

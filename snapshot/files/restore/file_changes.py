@@ -49,7 +49,7 @@ class ImageEdit:
 def apply(
     decisions: Sequence[FileDecision],
     *,
-    pour: WriteStoredFile,
+    write_stored: WriteStoredFile,
     redirect_to: Path | None,
     tag: str,
     notes: list[str],
@@ -79,7 +79,7 @@ def apply(
             moved = ours.setdefault(record.path, _own_binary_path(Path(record.path).name, own, ours.values()))
         if record.path not in done:
             done.add(record.path)
-            notes += _apply_one(decision, moved or Path(record.path), pour, tag, root)
+            notes += _apply_one(decision, moved or Path(record.path), write_stored, tag, root)
         edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
         if decision.act is FileAction.KEEP:
             end = stat_path(record.path, root).st_size if record.pos >= record.size else None
@@ -98,12 +98,13 @@ def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
 
 
 def _apply_one(
-    decision: FileDecision, path: Path, pour: WriteStoredFile, tag: str, root: Root
+    decision: FileDecision, path: Path, write_stored: WriteStoredFile, tag: str, root: Root
 ) -> Iterator[str]:
     """Make the change that a file needs, and describe it."""
     record = decision.record
     fill = partial(
-        pour if record.carried else partial(_copy_prefix, root, decision.source or record.path), record
+        write_stored if record.carried else partial(_copy_prefix, root, decision.source or record.path),
+        record,
     )
     match decision.act:
         case FileAction.CREATE:

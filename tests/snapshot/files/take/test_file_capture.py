@@ -197,7 +197,7 @@ def test_a_name_that_is_not_utf_8(tmp_path: Path) -> None:
     path.write_text("before and after")
     edits = apply(
         decide_all([seen], FilePolicy.REDIRECT),
-        pour=nothing,
+        write_stored=nothing,
         redirect_to=tmp_path / "elsewhere",
         tag="t",
         notes=[],
@@ -236,7 +236,7 @@ def test_a_file_that_can_t_be_rewritten_stays_as_it_is(shared_memory: Path) -> N
 
     notes: list[str] = []
     with pytest.raises(OSError, match="no space"):
-        apply(decisions, pour=fails, redirect_to=None, tag="t", notes=notes)
+        apply(decisions, write_stored=fails, redirect_to=None, tag="t", notes=notes)
     assert shared_memory.read_bytes() == b"other!"
     assert list(shared_memory.parent.glob(f"{shared_memory.name}*")) == [shared_memory]
     assert notes == []
@@ -290,7 +290,7 @@ def test_files_on_a_tmpfs_are_carried() -> None:
         path.unlink()
         decisions = decide_all(found.records, FilePolicy.REFUSE)
         assert [d.act for d in decisions] == [FileAction.CREATE, FileAction.CREATE]
-        apply(decisions, pour=from_memory(found), redirect_to=None, tag="t", notes=[])
+        apply(decisions, write_stored=from_memory(found), redirect_to=None, tag="t", notes=[])
         assert path.read_bytes() == b"shared"
     finally:
         path.unlink(missing_ok=True)
@@ -306,7 +306,7 @@ def test_rewriting_does_not_reach_into_a_stranger_s_mapping() -> None:
         with path.open("rb") as stranger, mmap.mmap(stranger.fileno(), 0, prot=mmap.PROT_READ) as seen:
             decisions = decide_all(found.records, FilePolicy.REWIND)
             assert [d.act for d in decisions] == [FileAction.REWRITE]
-            apply(decisions, pour=from_memory(found), redirect_to=None, tag="t", notes=[])
+            apply(decisions, write_stored=from_memory(found), redirect_to=None, tag="t", notes=[])
             assert seen[:] == b"other!"
         assert path.read_bytes() == b"shared"
         assert saved.read_bytes() == b"other!"
@@ -322,7 +322,7 @@ def test_rewind_saves_the_tail(tmp_path: Path) -> None:
     path.write_text("before and after")
     decisions = decide_all([seen], FilePolicy.REWIND)
     notes: list[str] = []
-    edits = apply(decisions, pour=nothing, redirect_to=None, tag="snap", notes=notes)
+    edits = apply(decisions, write_stored=nothing, redirect_to=None, tag="snap", notes=notes)
     assert path.read_text() == "before"
     assert (tmp_path / "out.cw-tail-snap").read_text() == " and after"
     assert edits == {1: ImageEdit(any_size=True)}
@@ -337,7 +337,7 @@ def test_keep_goes_on_at_the_new_end(tmp_path: Path) -> None:
     path.write_text("before and after")
     edits = apply(
         decide_all([sequential, elsewhere], FilePolicy.KEEP),
-        pour=nothing,
+        write_stored=nothing,
         redirect_to=None,
         tag="t",
         notes=[],
@@ -353,7 +353,7 @@ def test_redirect_copies_the_file_as_it_was(tmp_path: Path) -> None:
     path.write_text("before and after")
     target = tmp_path / "elsewhere"
     edits = apply(
-        decide_all([seen], FilePolicy.REDIRECT), pour=nothing, redirect_to=target, tag="t", notes=[]
+        decide_all([seen], FilePolicy.REDIRECT), write_stored=nothing, redirect_to=target, tag="t", notes=[]
     )
     copy = target / str(path).lstrip("/")
     assert copy.read_text() == "before"

@@ -1,1 +1,0 @@
-"""What a job does with its files and folders, so that their names need not decide."""
