@@ -50,7 +50,7 @@ static const char *state_name(int state)
 
 static void print_process(const struct cw_session *session, size_t i)
 {
-	const struct cw_process *process = &session->process[i];
+	const struct cw_gpu_process *process = &session->process[i];
 	const struct cw_answer *failure = &process->failure;
 
 	printf("%s{\"pid\": %d, \"thread\": %d, \"state\": \"%s\", \"stopped\": %s, \"outcome\": \"%s\"", i ? ", " : "",
@@ -134,13 +134,13 @@ static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 }
 
 /* What to do if the reader dies. */
-struct will {
+struct orphan_plan {
 	pid_t guard;
 	int half_made;
 };
 
 /* Returns whether the reader has said that it is done. */
-static int obey(struct cw_session *session, struct will *will)
+static int serve_commands(struct cw_session *session, struct orphan_plan *orphan_plan)
 {
 	char line[256], first[64], second[64];
 	long limit;
@@ -149,12 +149,12 @@ static int obey(struct cw_session *session, struct will *will)
 		if (!strcmp(line, "done\n"))
 			return 1;
 		if (!strcmp(line, "half-made\n"))
-			will->half_made = 1;
+			orphan_plan->half_made = 1;
 		if (sscanf(line, "gpu %63s %63s", first, second) == 2) {
 			if (add_pair(&session->restore, first, second))
 				return 0;
 		} else if (sscanf(line, "guard %ld", &limit) == 1) {
-			will->guard = (pid_t)limit;
+			orphan_plan->guard = (pid_t)limit;
 		} else if (sscanf(line, "%63s %ld", first, &limit) == 2) {
 			step(session, first, limit);
 		}
@@ -163,7 +163,7 @@ static int obey(struct cw_session *session, struct will *will)
 }
 
 /* Even if the threads can't be held: there is no other way to continue. */
-static void let_go(struct cw_session *session)
+static void release_threads(struct cw_session *session)
 {
 	if (!cw_close(session, LIMIT_MS))
 		return;
@@ -171,20 +171,20 @@ static void let_go(struct cw_session *session)
 		kill(session->worker[i].target, SIGCONT);
 }
 
-static int back_alone(struct cw_session *session, pid_t guard)
+static int resume_without_reader(struct cw_session *session, pid_t guard)
 {
 	int64_t deadline = cw_now_ms() + ALONE_MS;
 
 	while (guard && cw_task_state(guard, guard) && cw_now_ms() < deadline)
 		cw_nap();
 	if (guard)
-		let_go(session);
+		release_threads(session);
 	return step(session, "back", ALONE_MS);
 }
 
 static int hold(struct cw_session *session, const char *log)
 {
-	struct will will = { 0 };
+	struct orphan_plan orphan_plan = { 0 };
 
 	/* Survive whatever kills the reader, and the loss of its terminal. */
 	setsid();
@@ -193,9 +193,9 @@ static int hold(struct cw_session *session, const char *log)
 	signal(SIGTERM, SIG_IGN);
 	printf("{\"step\": \"ready\", \"ok\": true}\n");
 	fflush(stdout);
-	if (obey(session, &will))
+	if (serve_commands(session, &orphan_plan))
 		return OK;
-	if (will.half_made) {
+	if (orphan_plan.half_made) {
 		for (size_t i = 0; i < session->count; i++)
 			kill(session->worker[i].target, SIGKILL);
 		return OK;
@@ -204,7 +204,7 @@ static int hold(struct cw_session *session, const char *log)
 	/* If this fails, the work still happens, without a log. */
 	FILE *unread = freopen(log, "ae", stdout);
 	(void)unread;
-	return back_alone(session, will.guard);
+	return resume_without_reader(session, orphan_plan.guard);
 }
 
 static int one_call(struct cw_session *session, const char *name, int64_t limit_ms)
@@ -215,7 +215,7 @@ static int one_call(struct cw_session *session, const char *name, int64_t limit_
 	for (int call = CW_THREAD; call < CW_CALLS; call++) {
 		if (strcmp(name, CALLS[call]))
 			continue;
-		request.call = (enum cw_call)call;
+		request.call = (enum cw_driver_call)call;
 		int bad = cw_call_all(session, &request, limit_ms + (call == CW_LOCK ? 2000 : 0));
 		for (size_t i = 0; i < session->count; i++) {
 			int value = session->worker[i].answer.value;
@@ -275,7 +275,7 @@ int main(int argc, char **argv)
 	if (!strcmp(argv[1], "hold"))
 		outcome = hold(&session, log);
 	else if (!strcmp(argv[1], "back")) {
-		let_go(&session);
+		release_threads(&session);
 		outcome = step(&session, "back", limit);
 	} else
 		outcome = one_call(&session, argv[1], limit);

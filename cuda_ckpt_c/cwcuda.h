@@ -10,7 +10,7 @@
 #define CW_API __attribute__((visibility("default")))
 #define CW_MAX_PAIRS 32
 
-enum cw_call {
+enum cw_driver_call {
 	CW_PREPARE, /* cuInit: seconds on a machine with many GPUs, and needed before a restore */
 	CW_THREAD,  /* value: tid of the driver's thread in the process; fails for one without CUDA */
 	CW_STATE,   /* value: CU_PROCESS_STATE_* */
@@ -22,7 +22,7 @@ enum cw_call {
 };
 
 struct cw_request {
-	enum cw_call call;
+	enum cw_driver_call call;
 	int pid;
 	uint32_t lock_ms;     /* CW_LOCK timeout, after which the process keeps running; 0 waits forever */
 	uint32_t pair_count;  /* for CW_RESTORE: 0 for the same GPUs */

@@ -143,7 +143,7 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
 
 /* We can release a thread only once it has stopped or, if it was killed, exited. Until then its process can't
  * be reaped. After the deadline we rely on our own exit, which releases all tracees. */
-static void let_go(const struct cw_held *held, int64_t deadline)
+static void release_threads(const struct cw_held *held, int64_t deadline)
 {
 	int signal = held->signal, status;
 
@@ -176,7 +176,7 @@ void cw_gate_open(struct cw_gate *gate, int stop)
 	}
 	/* The first is the main thread: if killed, it exits after all others. */
 	for (size_t i = gate->count; i-- > 0;)
-		let_go(&gate->held[i], deadline);
+		release_threads(&gate->held[i], deadline);
 	free(gate->held);
 	*gate = (struct cw_gate){ 0 };
 }

@@ -1,4 +1,4 @@
-/* Holding all threads of a process but one.
+/* Stops and holds all threads of a process except one, with ptrace.
  *
  * While a process is checkpointed, libcuda crashes in a thread that synchronizes a stream or device (seen
  * with drivers 580 and 595), so none of its threads may run but the driver's own, which does the work. criu's

@@ -32,7 +32,7 @@ void cw_step(struct cw_session *session)
 {
 	session->why = NULL;
 	for (size_t i = 0; i < session->count; i++) {
-		struct cw_process *process = &session->process[i];
+		struct cw_gpu_process *process = &session->process[i];
 		/* A restore is retried, and the first failure is the most informative. */
 		if (!session->restored)
 			process->failure = (struct cw_answer){ .outcome = CW_DONE };
@@ -50,7 +50,7 @@ static void open_all(struct cw_session *session, int stop)
 void cw_session_end(struct cw_session *session)
 {
 	open_all(session, 0);
-	cw_dismiss(session->worker, session->count);
+	cw_stop_workers(session->worker, session->count);
 	free(session->worker);
 	free(session->process);
 	free(session->chosen);
@@ -71,39 +71,39 @@ static char state_of(const struct cw_session *session, size_t i)
 }
 
 /* Whether a process is there, and ours to work on. */
-static int concerns(const struct cw_session *session, size_t i)
+static int is_ours(const struct cw_session *session, size_t i)
 {
-	const struct cw_process *process = &session->process[i];
+	const struct cw_gpu_process *process = &session->process[i];
 
 	return !process->ended && !(session->returning && process->foreign);
 }
 
 /* Find out which processes have exited. Returns whether any is stopped. */
-static int look(struct cw_session *session)
+static int poll_processes(struct cw_session *session)
 {
 	int stopped = 0;
 
 	for (size_t i = 0; i < session->count; i++) {
-		struct cw_process *process = &session->process[i];
+		struct cw_gpu_process *process = &session->process[i];
 		char state = state_of(session, i);
 
 		process->ended = !state;
 		process->stopped = state == 'T' || state == 't';
-		stopped |= process->stopped && concerns(session, i);
+		stopped |= process->stopped && is_ours(session, i);
 	}
 	return stopped;
 }
 
-/* See cw_ask(). */
-static int64_t stood(void *whose)
+/* See cw_run_calls(). */
+static int64_t stopped_time(void *whose)
 {
 	struct cw_session *session = whose;
-	int64_t now = cw_now_ms(), passed = look(session) ? now - session->looked_ms : 0;
+	int64_t now = cw_now_ms(), passed = poll_processes(session) ? now - session->polled_ms : 0;
 
-	session->looked_ms = now;
-	session->stood_ms += passed;
-	if (passed && session->stood_ms - session->told_ms >= session->limit_ms) {
-		session->told_ms = session->stood_ms;
+	session->polled_ms = now;
+	session->stopped_ms += passed;
+	if (passed && session->stopped_ms - session->reported_ms >= session->limit_ms) {
+		session->reported_ms = session->stopped_ms;
 		failed(session, STOPPED);
 		session->waits(session);
 	}
@@ -113,25 +113,25 @@ static int64_t stood(void *whose)
 /* The clock for deadlines. */
 static int64_t clock_ms(const struct cw_session *session)
 {
-	return cw_now_ms() - session->stood_ms;
+	return cw_now_ms() - session->stopped_ms;
 }
 
 static int refuse_stopped(struct cw_session *session)
 {
-	return look(session) ? failed(session, STOPPED) : 0;
+	return poll_processes(session) ? failed(session, STOPPED) : 0;
 }
 
 /* Query the processes in a given state; -1 for all live ones. */
 static int ask(struct cw_session *session, const struct cw_request *request, int state, int64_t deadline)
 {
 	for (size_t i = 0; i < session->count; i++)
-		session->chosen[i] = concerns(session, i) && (state < 0 || session->process[i].state == state);
-	session->looked_ms = cw_now_ms();
-	size_t bad = cw_ask(session->worker, session->count, request, session->chosen, deadline - clock_ms(session),
-			    session->returning ? stood : NULL, session);
+		session->chosen[i] = is_ours(session, i) && (state < 0 || session->process[i].state == state);
+	session->polled_ms = cw_now_ms();
+	size_t bad = cw_run_calls(session->worker, session->count, request, session->chosen, deadline - clock_ms(session),
+			    session->returning ? stopped_time : NULL, session);
 	for (size_t i = 0; i < session->count; i++) {
 		const struct cw_answer *answer = &session->worker[i].answer;
-		struct cw_process *process = &session->process[i];
+		struct cw_gpu_process *process = &session->process[i];
 
 		if (!session->chosen[i])
 			continue;
@@ -149,7 +149,7 @@ int cw_call_all(struct cw_session *session, const struct cw_request *request, in
 	return refuse_stopped(session) || ask(session, request, -1, deadline);
 }
 
-static int ask_call(struct cw_session *session, enum cw_call call, int state, int64_t deadline)
+static int ask_call(struct cw_session *session, enum cw_driver_call call, int state, int64_t deadline)
 {
 	return ask(session, &(struct cw_request){ .call = call }, state, deadline);
 }
@@ -234,7 +234,7 @@ int cw_lock(struct cw_session *session, int64_t limit_ms)
 static int threads_known(const struct cw_session *session)
 {
 	for (size_t i = 0; i < session->count; i++)
-		if (concerns(session, i) && !session->process[i].driver_thread)
+		if (is_ours(session, i) && !session->process[i].driver_thread)
 			return 0;
 	return 1;
 }
@@ -243,13 +243,13 @@ static int hold_threads(struct cw_session *session, int64_t limit_ms)
 {
 	int bad = 0;
 
-	if (!threads_known(session) && !look(session))
+	if (!threads_known(session) && !poll_processes(session))
 		find_driver_threads(session, clock_ms(session) + limit_ms);
 	for (size_t i = 0; i < session->count; i++) {
-		struct cw_process *process = &session->process[i];
+		struct cw_gpu_process *process = &session->process[i];
 		pid_t pid = session->worker[i].target;
 
-		if (!concerns(session, i) || process->gate.count)
+		if (!is_ours(session, i) || process->gate.count)
 			continue;
 		if (!process->driver_thread)
 			process->driver_thread = cw_driver_thread(pid, 0);
@@ -271,7 +271,7 @@ int cw_close(struct cw_session *session, int64_t limit_ms)
 	if (hold_threads(session, limit_ms))
 		return 1;
 	for (size_t i = 0; i < session->count; i++)
-		if (concerns(session, i))
+		if (is_ours(session, i))
 			kill(session->worker[i].target, SIGCONT);
 	secure(session);
 	return 0;
@@ -307,7 +307,7 @@ int cw_checkpoint(struct cw_session *session, int64_t limit_ms)
 static int any_from(const struct cw_session *session, int least, int most)
 {
 	for (size_t i = 0; i < session->count; i++)
-		if (concerns(session, i) && session->process[i].state >= least && session->process[i].state <= most)
+		if (is_ours(session, i) && session->process[i].state >= least && session->process[i].state <= most)
 			return 1;
 	return 0;
 }
@@ -341,31 +341,31 @@ static int go_back(struct cw_session *session, int to, int64_t limit_ms)
 {
 	session->returning = 1;
 	session->limit_ms = limit_ms;
-	look(session);
+	poll_processes(session);
 	for (size_t i = 0; i < session->count; i++)
-		session->process[i].lost |= concerns(session, i); /* until we know better */
+		session->process[i].lost |= is_ours(session, i); /* until we know better */
 	/* Hold the threads first: one that ran before its GPU memory is back could crash. If they can't be
 	 * held, try anyway: there is no other way to continue. */
 	hold_threads(session, HOLD_MS);
-	for (session->looked_ms = cw_now_ms(); look(session); cw_nap())
-		stood(session);
+	for (session->polled_ms = cw_now_ms(); poll_processes(session); cw_nap())
+		stopped_time(session);
 	int64_t deadline = clock_ms(session) + limit_ms;
 	hold_threads(session, HOLD_MS);
 	secure(session);
 	/* A dead worker may have been the only problem, but a refusal by the driver is final. */
 	for (int tries = 0; tries < TRIES && clock_ms(session) < deadline; tries++) {
 		int bad = try_back(session, to, deadline);
-		look(session);
+		poll_processes(session);
 		if (!bad)
 			break;
 	}
 	/* The driver can't be queried about a killed process, which takes a while to exit on a busy
 	 * machine. */
-	for (int64_t until = cw_now_ms() + GRACE_MS; any_from(session, -1, -1) && cw_now_ms() < until; look(session))
+	for (int64_t until = cw_now_ms() + GRACE_MS; any_from(session, -1, -1) && cw_now_ms() < until; poll_processes(session))
 		cw_nap();
 	int lost = 0;
 	for (size_t i = 0; i < session->count; i++) {
-		struct cw_process *process = &session->process[i];
+		struct cw_gpu_process *process = &session->process[i];
 		process->lost = process->lost && process->ended;
 		lost |= process->lost;
 	}
@@ -387,8 +387,8 @@ int cw_back(struct cw_session *session, int64_t limit_ms)
 	int bad = go_back(session, CU_PROCESS_STATE_RUNNING, limit_ms);
 	/* An unrestored process stays held: it would crash, and there may be a retry. */
 	for (size_t i = 0; i < session->count; i++) {
-		struct cw_process *process = &session->process[i];
-		if (concerns(session, i) && process->state != CU_PROCESS_STATE_RUNNING)
+		struct cw_gpu_process *process = &session->process[i];
+		if (is_ours(session, i) && process->state != CU_PROCESS_STATE_RUNNING)
 			continue;
 		cw_gate_open(&process->gate, 0);
 		if (!process->ended)

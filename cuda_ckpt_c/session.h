@@ -18,7 +18,7 @@
 #include "gate.h"
 #include "worker.h"
 
-struct cw_process {
+struct cw_gpu_process {
 	pid_t driver_thread; /* does the work inside the process */
 	int state;           /* CU_PROCESS_STATE_* as last seen, -1 unknown */
 	int ended;
@@ -32,12 +32,12 @@ struct cw_process {
 
 struct cw_session {
 	struct cw_worker *worker;
-	struct cw_process *process;
+	struct cw_gpu_process *process;
 	char *chosen;
 	size_t count;
 	int restored;    /* the last step was cw_restore */
 	int returning;   /* resuming: skip foreign processes; time counts only while none is stopped */
-	int64_t looked_ms, stood_ms, told_ms; /* while resuming: last check, time stopped, part of it reported */
+	int64_t polled_ms, stopped_ms, reported_ms; /* while resuming: last check, time stopped, part of it reported */
 	int64_t limit_ms;
 	/* Called each time a process has been stopped for the length of the step's limit. */
 	void (*waits)(struct cw_session *session);

@@ -110,7 +110,7 @@ static void receive(struct cw_worker *worker, double begun)
 
 /* Replace a worker that died since its last answer: libcuda has its own threads, and the OOM killer may
  * strike. */
-static int hand(struct cw_worker *worker, const struct cw_request *request)
+static int send_request(struct cw_worker *worker, const struct cw_request *request)
 {
 	for (int tries = 0; tries < 2; tries++) {
 		if (!worker->pid && start(worker))
@@ -128,10 +128,10 @@ static int unanswered(const struct cw_worker *worker)
 	return worker->answer.outcome == CW_LATE && worker->pid;
 }
 
-size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *request, const char *chosen,
-	      int64_t limit_ms, int64_t (*stood)(void *whose), void *whose)
+size_t cw_run_calls(struct cw_worker *workers, size_t count, const struct cw_request *request, const char *chosen,
+	      int64_t limit_ms, int64_t (*stopped_time)(void *whose), void *whose)
 {
-	const int longest = stood ? LOOK_MS : 60000;
+	const int longest = stopped_time ? LOOK_MS : 60000;
 	struct pollfd *wait = calloc(count, sizeof(*wait));
 	int64_t deadline = cw_now_ms() + limit_ms;
 	double begun = now();
@@ -149,7 +149,7 @@ size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *
 		 * process. */
 		if (limit_ms <= 0)
 			continue;
-		if (!wait || hand(w, &own))
+		if (!wait || send_request(w, &own))
 			w->answer.outcome = CW_CRASHED;
 		else
 			left++;
@@ -161,8 +161,8 @@ size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *
 			wait[i] = (struct pollfd){ unanswered(&workers[i]) && chosen[i] ? workers[i].fd : -1, POLLIN, 0 };
 		if (rest <= 0 || (poll(wait, count, (int)(rest > longest ? longest : rest)) < 0 && errno != EINTR))
 			break;
-		if (stood)
-			deadline += stood(whose);
+		if (stopped_time)
+			deadline += stopped_time(whose);
 		for (size_t i = 0; i < count; i++)
 			if (wait[i].fd >= 0 && wait[i].revents) {
 				receive(&workers[i], begun);
@@ -185,7 +185,7 @@ size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *
 	return failed;
 }
 
-void cw_dismiss(struct cw_worker *workers, size_t count)
+void cw_stop_workers(struct cw_worker *workers, size_t count)
 {
 	for (size_t i = 0; i < count; i++)
 		if (workers[i].pid)

@@ -18,7 +18,7 @@ enum cw_outcome {
 };
 
 struct cw_answer {
-	enum cw_call call;
+	enum cw_driver_call call;
 	enum cw_outcome outcome;
 	int result, value;
 	char name[48]; /* the result's name, if refused */
@@ -38,12 +38,12 @@ void cw_nap(void);
 /* Make one call for all those workers at the same time, each for its own target. One after the other would
  * deadlock ranks that wait for each other.
  *
- * chosen: one byte per worker, 0 skips it. limit_ms: wall-clock time, minus what `stood` returns: the ms
+ * chosen: one byte per worker, 0 skips it. limit_ms: wall-clock time, minus what `stopped_time` returns: the ms
  * since its last call during which a process of `whose` could not run. Pass NULL to count all time. Returns
  * how many calls failed. */
-size_t cw_ask(struct cw_worker *workers, size_t count, const struct cw_request *request, const char *chosen,
-	      int64_t limit_ms, int64_t (*stood)(void *whose), void *whose);
+size_t cw_run_calls(struct cw_worker *workers, size_t count, const struct cw_request *request, const char *chosen,
+	      int64_t limit_ms, int64_t (*stopped_time)(void *whose), void *whose);
 
-void cw_dismiss(struct cw_worker *workers, size_t count);
+void cw_stop_workers(struct cw_worker *workers, size_t count);
 
 #endif

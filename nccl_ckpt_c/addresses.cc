@@ -97,7 +97,7 @@ void arm(const std::vector<Armed>& plan) {
   for (const Armed& armed : plan) roots->emplace(root_of(armed.id), root_of(armed.id).first);
 }
 
-void move(const Moves& moves) {
+void move(const AddressMap& moves) {
   const auto moved = [&](const Address& old) { return moves.own.count(old) ? moves.own.at(old) : old; };
   auto* table = after_moves ? new Table(*after_moves) : new Table;
   for (auto& [first, now] : *table) now = moved(now);

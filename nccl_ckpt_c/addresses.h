@@ -1,6 +1,8 @@
-// NCCL binds for ever to the address that it saw first (its bootstrap.cc, net_socket.cc), and the armed ids
-// name their roots' addresses as of the take. After a move we translate both, and the first also
-// while its NIC is dead.
+// Translates the addresses in NCCL's bind and connect calls.
+//
+// NCCL always binds to the address that it saw first (its bootstrap.cc, net_socket.cc), and the unique ids of
+// a take contain their roots' addresses at that time. We translate both once the tree runs on another node,
+// and the first also while its NIC is dead.
 #pragma once
 
 #include <string>
@@ -11,14 +13,14 @@ namespace cwsnap::addresses {
 
 using Address = std::string;  // 4 or 16 bytes
 
-struct Moves {
+struct AddressMap {
   std::map<Address, Address> own;
   std::map<std::pair<Address, uint16_t>, Address> peers;  // port 0: any other
 };
 
-// The states of a take keep these calls apart.
+// These two are never called at the same time: each belongs to another state of a take.
 void arm(const std::vector<Armed>&);
-void move(const Moves&);
+void move(const AddressMap&);
 // Where NCCL listens unless `use` says otherwise, as text. Empty before its first communicator.
 std::string usual();
 // Lets NCCL listen at another address of that family; with none, at the usual one again.

@@ -73,10 +73,10 @@ void target(Process& self, Text words) {
 void arm(Process& self, Text words) {
   require_state(self, {State::frozen});
   const int64_t up_ms = number(next(words, ' '), kLongestMs);
-  require(!self.busy() && !self.behind(self.targets), "it has made NCCL calls since the cut");
+  require(!self.busy() && !self.behind(self.targets), "it has made NCCL calls since the quiesce point");
   for (const auto& refusal : self.all_refusals()) require(false, "it uses ", refusal);
-  std::map<uint64_t, std::vector<Comm*>> left;
-  for (Comm* comm : self.living) left[comm->id].push_back(comm);
+  std::map<uint64_t, std::vector<CommRank*>> left;
+  for (CommRank* comm : self.living) left[comm->id].push_back(comm);
   std::vector<Armed> plan;
   bool connects = false;
   while (!words.empty()) {
@@ -92,7 +92,7 @@ void arm(Process& self, Text words) {
     for (size_t i = 0; i < sizeof id; ++i) id.bytes[i] = number(value.substr(2 * i, 2), 255, 16);
     plan.push_back({ranks.mapped(), id});
   }
-  require(left.empty(), "it has made a communicator since the cut");
+  require(left.empty(), "it has made a communicator since the quiesce point");
   addresses::arm(plan);
   self.plan = plan;
   self.up_ms = up_ms;
@@ -102,7 +102,7 @@ void arm(Process& self, Text words) {
 
 void move_addresses(Process& self, Text words) {
   require_state(self, {State::down});
-  addresses::Moves moves;
+  addresses::AddressMap moves;
   while (!words.empty()) {
     Text value = next(words, ' '), name = next(value, '=');
     const auto old = address(next(name, '/')), now = address(value);
@@ -134,7 +134,7 @@ std::string status(Process& self, bool verbs) {
   };
   for (const auto& refusal : self.all_refusals()) add(refusals, json(refusal));
   for (const auto& [name, value] : self.settings) add(settings, json(name) + ":" + json(value));
-  for (const Comm* comm : self.living) {
+  for (const CommRank* comm : self.living) {
     if (!comm->ready) continue;
     std::string fresh;
     if (comm->fresh)
@@ -156,7 +156,7 @@ std::string status(Process& self, bool verbs) {
 
 }  // namespace
 
-void Commands::obey(Process& self, Text line) {
+void Commands::execute(Process& self, Text line) {
   const Text whole = line, command = next(line, ' ');
   if (whole == "status") return;
   if (command == "freeze") {
@@ -186,14 +186,14 @@ void Commands::obey(Process& self, Text line) {
   } else {
     require(whole == "renew", "unknown command: ", whole);
   }
-  lease_ = Patience(lease_ms_);
+  lease_ = RunningTimeout(lease_ms_);
 }
 
 std::string Commands::answer(Text line) {
   const bool verbs = verbs::in_use();  // takes the loader's lock, so not under ours
   const Lock lock(process().mutex);
   try {
-    obey(process(), line);
+    execute(process(), line);
     return status(process(), verbs);
   } catch (const std::exception& error) {
     return "{\"error\":" + json(error.what()) + "}";
@@ -203,7 +203,7 @@ std::string Commands::answer(Text line) {
 bool Commands::watch_lease() {
   Process& self = process();
   const Lock lock(self.mutex);
-  if (self.state == State::running || self.loss_told) return false;
+  if (self.state == State::running || self.loss_reported) return false;
   if (lease_.over() && self.state != State::going_up) {
     if (self.why.empty()) self.why = "its lease ran out";
     resume(self, true);

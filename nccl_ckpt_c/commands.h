@@ -17,9 +17,9 @@ class Commands {
   bool watch_lease();
 
  private:
-  void obey(Process&, std::string_view line);
+  void execute(Process&, std::string_view line);
   int64_t lease_ms_ = 0;
-  Patience lease_{0};
+  RunningTimeout lease_{0};
 };
 
 }  // namespace cwsnap

@@ -12,10 +12,10 @@
 
 namespace cwsnap {
 
-class Config {
+class ConfigCopy {
  public:
   // The first field is the size. NCCL must have accepted `given`, so that we can trust it.
-  explicit Config(const void* given) {
+  explicit ConfigCopy(const void* given) {
     const size_t size = *static_cast<const size_t*>(given);
     words_.resize(size / 8 + kKnownWords);  // some versions of NCCL read all that they know
     memcpy(words_.data(), given, size);
@@ -32,7 +32,7 @@ class Config {
         complete_ = false;
     }
   }
-  Config(const Config&) = delete;
+  ConfigCopy(const ConfigCopy&) = delete;
 
   void* data() { return words_.data(); }
   // False if a field that is newer than we are points to memory: we can't know how much of that to keep.

@@ -20,7 +20,7 @@ constexpr int64_t kClientMs = 10'000;
 struct Client {
   int fd;
   std::string line{}, answer{};
-  Patience patience{kClientMs};
+  RunningTimeout patience{kClientMs};
 };
 
 struct Server {
@@ -67,7 +67,7 @@ void loop() {
     std::vector<pollfd> watched{{server->fd, POLLIN, 0}};
     for (const Client& client : clients)
       watched.push_back({client.fd, static_cast<short>(client.answer.empty() ? POLLIN : POLLOUT), 0});
-    poll(watched.data(), watched.size(), ticking ? Patience::kTick.count() : -1);
+    poll(watched.data(), watched.size(), ticking ? RunningTimeout::kTick.count() : -1);
     if (watched[0].revents && !admit()) usleep(20'000);  // no room or no descriptor: don't spin
     for (auto client = clients.begin(); client != clients.end();) {
       if (serve(*client) && !client->patience.over()) {

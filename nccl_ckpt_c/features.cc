@@ -1,5 +1,5 @@
-// Windows, signals, the device API, suspension. They work as ever, but we can't recreate what they leave in a
-// communicator, so they forbid takes.
+// Wraps the NCCL features that prevent a take: windows, signals, the device API and suspension. They work as
+// usual, but we can't recreate the state that they leave in a communicator.
 #include "gate.h"
 
 namespace cwsnap {
@@ -24,11 +24,11 @@ Result refusal(Handle& handle, const char* name, Change change, Function functio
   return call.result;
 }
 
-// Questions leave nothing behind.
+// Queries leave no state, so they do not prevent a take.
 template <typename Function>
 auto question(Handle& handle, Function function) -> decltype(function()) {
   if (!is_ours(handle)) return function();
-  Visit visit(handle, Visit::when_up);
+  LocalCall visit(handle, LocalCall::when_up);
   handle = visit.real;
   if (!visit.result) return visit.run(function);
   if constexpr (std::is_same_v<decltype(function()), Result>) return visit.result;

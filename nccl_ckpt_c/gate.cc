@@ -11,7 +11,7 @@ thread_local struct {
 } thread;
 
 bool may_begin(const Process& self, Call::Kind kind) {
-  if (self.state != State::frozen) return self.state == State::running || self.loss_told;
+  if (self.state != State::frozen) return self.state == State::running || self.loss_reported;
   // The second comparison is between our own ranks, of which the coordinator sees only the foremost.
   return kind == Call::uncounted || self.behind(self.targets) || self.behind(self.counts());
 }
@@ -22,7 +22,7 @@ void close_unit(Process& self, bool launched) {
   const auto mine = [](const Effect& effect) { return effect.thread == &thread; };
   for (const Effect& effect : self.effects) {
     if (!mine(effect)) continue;
-    Comm* comm = effect.comm;
+    CommRank* comm = effect.comm;
     if (effect.kind == Effect::counted && !launched) --*effect.counter;
     if (effect.kind == Effect::destroyed) self.drop(comm);
     if (effect.kind == Effect::made) {
@@ -76,15 +76,15 @@ void Call::count(uint64_t& counter) {
   if (self.state == State::frozen) self.changed.notify_all();
 }
 
-void Call::makes(Comm* made) { self.effects.push_back({&thread, made, Effect::made, nullptr}); }
+void Call::makes(CommRank* made) { self.effects.push_back({&thread, made, Effect::made, nullptr}); }
 void Call::destroys() { self.effects.push_back({&thread, comm, Effect::destroyed, nullptr}); }
 
-Visit::Visit(Handle ours, Kind kind) {
+LocalCall::LocalCall(Handle ours, Kind kind) {
   for (look_up(ours); kind == when_up && !result && !real; look_up(ours)) self.changed.wait(lock_);
   ++self.visitors;
 }
 
-Visit::~Visit() {
+LocalCall::~LocalCall() {
   if (!--self.visitors) self.changed.notify_all();
 }
 

@@ -1,4 +1,5 @@
-// The two ways in which a call of the job gets at a real communicator. Both hold the mutex, except in `run`.
+// Scope guards through which every NCCL call of the job reaches the real communicator: `Call` and `LocalCall`.
+// Both hold the mutex, except in `run`.
 #pragma once
 
 #include "process.h"
@@ -16,7 +17,7 @@ class Access {
   }
 
   Process& self = process();
-  Comm* comm = nullptr;
+  CommRank* comm = nullptr;
   Handle real = nullptr;
   Result result = kSuccess;  // an error at first means that the call must not be made
 
@@ -26,7 +27,8 @@ class Access {
 };
 
 // A call that involves peers. It opens a unit, which closes with the call or with the outermost group.
-// There is no cut while a unit is open, and none opens between the cut and the end of the take.
+// A take waits for a quiesce point, at which all ranks have made the same calls and no unit is open. No unit
+// opens between that point and the end of the take.
 class Call : public Access {
  public:
   enum Kind {
@@ -37,16 +39,16 @@ class Call : public Access {
   ~Call();
 
   void count(uint64_t& counter);
-  void makes(Comm*);
+  void makes(CommRank*);
   void destroys();
 };
 
-// A local call. It does not disturb a cut, and only keeps `real` from being destroyed.
-class Visit : public Access {
+// A local call. It does not delay a take, and only keeps `real` from being destroyed.
+class LocalCall : public Access {
  public:
   enum Kind { at_once /* `real` is null while down */, when_up };
-  Visit(Handle ours, Kind);
-  ~Visit();
+  LocalCall(Handle ours, Kind);
+  ~LocalCall();
 };
 
 void forget_thread();  // in a forked child

@@ -1,4 +1,4 @@
-// The job makes and ends communicators.
+// Wraps the NCCL calls that create and destroy communicators.
 #include <algorithm>
 #include <cstdlib>
 
@@ -18,14 +18,14 @@ uint64_t hash(const void* data, size_t size) {
   return value;
 }
 
-uint64_t child_id(Comm& parent, uint64_t way, int color) {
+uint64_t child_id(CommRank& parent, uint64_t way, int color) {
   const uint64_t parts[] = {parent.id, way, ++parent.children[way], static_cast<uint64_t>(color)};
   return hash(parts, sizeof parts);
 }
 
 // Whether new communicators get handles of ours. If not, the job gets NCCL's, runs as it would without us,
 // and can't be taken.
-bool adopts(Call& call, size_t comms) {
+bool wraps_handles(Call& call, size_t comms) {
   auto& refusals = call.self.refusals;
   for (const auto& name : call.run(unknown_imports))
     refusals.insert(name + ", which is unknown (see CWSNAP_NCCL_UNUSED)");
@@ -43,12 +43,12 @@ void remember_settings(Process& self) {
 
 // Returns null unless the job got a handle of ours.
 template <typename Function>
-Comm* make(Call& call, uint64_t id, Handle* out, const void* config, Function function) {
-  if (!out || !adopts(call, 1)) {
+CommRank* make(Call& call, uint64_t id, Handle* out, const void* config, Function function) {
+  if (!out || !wraps_handles(call, 1)) {
     call.result = call.run([&] { return function(out); });
     return nullptr;
   }
-  Comm *comm = call.self.add(), *parent = call.comm;
+  CommRank *comm = call.self.add(), *parent = call.comm;
   comm->id = id;
   comm->parent = parent;
   call.makes(comm);
@@ -63,7 +63,7 @@ Comm* make(Call& call, uint64_t id, Handle* out, const void* config, Function fu
   comm->context = parent ? parent->context : context;
   if (accepted(call.result)) {
     remember_settings(call.self);
-    comm->config = config ? std::make_shared<Config>(config) : parent ? parent->config : nullptr;
+    comm->config = config ? std::make_shared<ConfigCopy>(config) : parent ? parent->config : nullptr;
     if (comm->config && !comm->config->complete()) comm->refusals["an unknown field of ncclConfig_t"] = 1;
     return comm;
   }
@@ -78,7 +78,7 @@ Result init(const UniqueId* id, Handle* out, const void* config, Function functi
   if (inside_nccl || !id) return function(out);
   verbs::offer();
   Call call(nullptr, Call::uncounted);
-  Comm* comm = make(call, hash(id, sizeof *id), out, config, function);
+  CommRank* comm = make(call, hash(id, sizeof *id), out, config, function);
   // Then all ids are equal, and none has a root before it is used. The variable may come from nccl.conf.
   if (comm && (getenv("NCCL_COMM_ID") || !memcmp(id, &kFixedMagic, sizeof kFixedMagic)))
     comm->refusals["NCCL_COMM_ID"] = 1;
@@ -115,11 +115,11 @@ CW_EXPORT Result ncclCommInitAll(Handle* out, int count, const int* devices) {
       contexts.push_back(cuda::primary(devices ? devices[i] : i));
     return result;
   });
-  if (contexts.empty() || !adopts(call, count)) return call.result;
+  if (contexts.empty() || !wraps_handles(call, count)) return call.result;
   remember_settings(call.self);
   const uint64_t id = random_number();
   for (int i = 0; i < count; ++i) {
-    Comm* comm = call.self.add();
+    CommRank* comm = call.self.add();
     comm->id = id;
     comm->context = contexts[i];
     comm->real.swap(out[i]);
@@ -169,7 +169,7 @@ CW_EXPORT Result ncclCommGrow(Handle parent, int size, const UniqueId* id, int r
   Call call(parent, Call::uncounted);
   if (call.result) return call.result;
   parent = call.real;
-  if (Comm* comm = make(call, random_number(), out, config, function)) comm->refusals[__func__] = 1;
+  if (CommRank* comm = make(call, random_number(), out, config, function)) comm->refusals[__func__] = 1;
   return call.result;
 }
 
@@ -203,7 +203,7 @@ CW_EXPORT Result ncclCommAbort(Handle handle) {
   if (!is_ours(handle)) return real(handle);
   Access access;
   Process& self = access.self;
-  Comm* comm = self.find(handle);
+  CommRank* comm = self.find(handle);
   if (!comm) return kInvalidArgument;
   handle = comm->real.get() ? comm->real.get() : std::exchange(comm->old, nullptr);
   self.drop(comm);

@@ -1,4 +1,4 @@
-// Calls that never wait for a take: watchdogs and allocators make them, with locks held.
+// Wraps the NCCL calls that must never wait for a take, because watchdogs and allocators hold locks in them.
 #include "gate.h"
 
 namespace cwsnap {
@@ -8,9 +8,9 @@ constexpr int kFirstOp = 1 << 20;                                   // far above
 constexpr int kOnHost = 1;                                          // ncclScalarHostImmediate
 constexpr size_t kTypeSizes[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};  // by ncclDataType_t
 
-Result property(Handle handle, int Comm::*field, int* out, Real<Result(Handle, int*)>& ask) {
+Result property(Handle handle, int CommRank::*field, int* out, Real<Result(Handle, int*)>& ask) {
   if (!is_ours(handle)) return ask(handle, out);
-  Visit visit(handle, Visit::at_once);
+  LocalCall visit(handle, LocalCall::at_once);
   if (!visit.comm || !out) return kInvalidArgument;
   if (!visit.comm->ready)
     return visit.result ? visit.result : visit.run([&] { return ask(visit.real, out); });
@@ -21,21 +21,21 @@ Result property(Handle handle, int Comm::*field, int* out, Real<Result(Handle, i
 }  // namespace
 
 CW_EXPORT Result ncclCommCount(Handle comm, int* out) {
-  return property(comm, &Comm::size, out, REAL(ncclCommCount));
+  return property(comm, &CommRank::size, out, REAL(ncclCommCount));
 }
 
 CW_EXPORT Result ncclCommUserRank(Handle comm, int* out) {
-  return property(comm, &Comm::rank, out, REAL(ncclCommUserRank));
+  return property(comm, &CommRank::rank, out, REAL(ncclCommUserRank));
 }
 
 CW_EXPORT Result ncclCommCuDevice(Handle comm, int* out) {
-  return property(comm, &Comm::device, out, REAL(ncclCommCuDevice));
+  return property(comm, &CommRank::device, out, REAL(ncclCommCuDevice));
 }
 
 CW_EXPORT Result ncclCommGetAsyncError(Handle handle, Result* out) {
   if (!is_ours(handle)) return REAL(ncclCommGetAsyncError)(handle, out);
   const Lock lock(process().mutex);
-  Comm* comm = process().find(handle);
+  CommRank* comm = process().find(handle);
   if (!comm || !out) return kInvalidArgument;
   *out = comm->poll();
   return kSuccess;
@@ -45,7 +45,7 @@ CW_EXPORT Result ncclCommGetAsyncError(Handle handle, Result* out) {
 CW_EXPORT const char* ncclGetLastError(Handle handle) {
   if (!inside_nccl) {
     const Lock lock(process().mutex);
-    if (process().loss_told) return "cw-snapshot could not recreate the communicators";
+    if (process().loss_reported) return "cw-snapshot could not recreate the communicators";
   }
   const char* message = REAL(ncclGetLastError)(is_ours(handle) ? nullptr : handle);
   return message ? message : "";
@@ -54,7 +54,7 @@ CW_EXPORT const char* ncclGetLastError(Handle handle) {
 CW_EXPORT Result ncclCommMemStats(Handle handle, int which, uint64_t* out) {
   auto& real = REAL(ncclCommMemStats);
   if (!is_ours(handle)) return real(handle, which, out);
-  Visit visit(handle, Visit::at_once);
+  LocalCall visit(handle, LocalCall::at_once);
   if (visit.result) return visit.result;
   if (visit.real) return visit.run([&] { return real(visit.real, which, out); });
   if (!out) return kInvalidArgument;
@@ -66,7 +66,7 @@ CW_EXPORT Result ncclCommRegister(Handle handle, void* buffer, size_t size, void
   auto& real = REAL(ncclCommRegister);
   if (!is_ours(handle)) return real(handle, buffer, size, out);
   if (!out) return kInvalidArgument;
-  Visit visit(handle, Visit::at_once);
+  LocalCall visit(handle, LocalCall::at_once);
   Registration made{buffer, size, nullptr};
   if (!visit.result && visit.real)
     visit.result = visit.run([&] { return real(visit.real, buffer, size, &made.real); });
@@ -79,7 +79,7 @@ CW_EXPORT Result ncclCommRegister(Handle handle, void* buffer, size_t size, void
 CW_EXPORT Result ncclCommDeregister(Handle handle, void* registration) {
   auto& real = REAL(ncclCommDeregister);
   if (!is_ours(handle)) return real(handle, registration);
-  Visit visit(handle, Visit::at_once);
+  LocalCall visit(handle, LocalCall::at_once);
   if (!visit.comm || !registration) return visit.result;
   const auto found = visit.comm->registrations.extract(reinterpret_cast<uintptr_t>(registration));
   if (!found) return kInvalidUsage;
@@ -92,7 +92,7 @@ CW_EXPORT Result ncclRedOpCreatePreMulSum(int* op, void* scalar, int type, int r
   if (!is_ours(handle)) return real(op, scalar, type, residence, handle);
   if (!op || !scalar) return kInvalidArgument;
   const bool known = static_cast<size_t>(type) < std::size(kTypeSizes);
-  Visit visit(handle, known ? Visit::at_once : Visit::when_up);
+  LocalCall visit(handle, known ? LocalCall::at_once : LocalCall::when_up);
   PreMulSum made{residence == kOnHost ? nullptr : scalar, 0, type, residence, 0};
   if (!visit.result && visit.real)
     visit.result = visit.run([&] { return real(&made.real, scalar, type, residence, visit.real); });
@@ -106,7 +106,7 @@ CW_EXPORT Result ncclRedOpCreatePreMulSum(int* op, void* scalar, int type, int r
 CW_EXPORT Result ncclRedOpDestroy(int op, Handle handle) {
   auto& real = REAL(ncclRedOpDestroy);
   if (!is_ours(handle)) return real(op, handle);
-  Visit visit(handle, Visit::at_once);
+  LocalCall visit(handle, LocalCall::at_once);
   if (!visit.comm) return visit.result;
   const auto found = visit.comm->ops.extract(op);
   if (!found) return kInvalidArgument;

@@ -38,7 +38,7 @@ bool is_ours(Handle handle) {
   return first && reinterpret_cast<uintptr_t>(handle) - first < kMostHandles * kStride;
 }
 
-Result Comm::poll() {
+Result CommRank::poll() {
   if (lost) return kSystemError;
   if (leaving) return kSuccess;
   if (making) return kInProgress;
@@ -67,21 +67,21 @@ bool Process::has_room(size_t comms) {
   return zeros && handles + comms <= kMostHandles;
 }
 
-Comm* Process::add() {
+CommRank* Process::add() {
   if (state == State::lost && living.empty()) enter(State::running);  // the job starts over
-  auto* comm = new Comm;
+  auto* comm = new CommRank;
   comm->handle = reinterpret_cast<Handle>(zeros + kStride * handles++);
   all.push_back(comm);
   living.push_back(comm);
   return comm;
 }
 
-Comm* Process::find(Handle ours) const {
+CommRank* Process::find(Handle ours) const {
   const size_t index = (reinterpret_cast<uintptr_t>(ours) - zeros) / kStride - inherited;
   return index < all.size() && !all[index]->gone ? all[index] : nullptr;
 }
 
-void Process::drop(Comm* comm) {
+void Process::drop(CommRank* comm) {
   comm->gone = true;
   comm->registrations.clear();
   comm->ops.clear();
@@ -91,18 +91,18 @@ void Process::drop(Comm* comm) {
 
 void Process::enter(State next) {
   state = next;
-  loss_told = false;
+  loss_reported = false;
   targets.clear();
   // An id works once, and a peer that was in doubt may have tried ours.
   if (next != State::armed)
-    for (Comm* comm : living) comm->fresh.reset();
+    for (CommRank* comm : living) comm->fresh.reset();
   changed.notify_all();
 }
 
 Counts Process::counts() const {
   Counts largest;
   const auto note = [&](Key key, uint64_t count) { largest[key] = std::max(largest[key], count); };
-  for (const Comm* comm : living) {
+  for (const CommRank* comm : living) {
     if (!comm->ready) continue;
     note({comm->id, kCollective, kCollective}, comm->calls);
     for (const auto& [peer, count] : comm->sent) note({comm->id, comm->rank, peer}, count);
@@ -112,7 +112,7 @@ Counts Process::counts() const {
 }
 
 bool Process::behind(const Counts& wanted) const {
-  for (const Comm* comm : living) {
+  for (const CommRank* comm : living) {
     for (auto it = wanted.lower_bound({comm->id, kCollective, kCollective}); it != wanted.end(); ++it) {
       const auto [id, from, to] = it->first;
       if (id != comm->id || !comm->ready) break;
@@ -128,14 +128,14 @@ bool Process::behind(const Counts& wanted) const {
 bool Process::busy() {
   if (units) return true;
   bool pending = false;
-  for (Comm* comm : living) pending |= comm->poll() == kInProgress;
+  for (CommRank* comm : living) pending |= comm->poll() == kInProgress;
   return pending || behind(counts());
 }
 
 std::set<std::string> Process::all_refusals() {
   auto found = refusals;
   if (overdue && !*overdue) found.insert("a communicator that could not be destroyed");
-  for (Comm* comm : living) {
+  for (CommRank* comm : living) {
     for (const auto& [name, count] : comm->refusals)
       if (count > 0) found.insert(name);
     if (!units && !accepted(comm->poll())) found.insert("a communicator that has failed");

@@ -38,15 +38,15 @@ struct PreMulSum {
 };
 
 // One rank of a communicator. Never freed: NCCL or a stuck thread may still write to it.
-struct Comm {
+struct CommRank {
   Handle handle = nullptr;  // the job's
   Slot real;                // empty while down
   Handle old = nullptr;     // set aside to be destroyed; whoever clears this must do so
   uint64_t id = 0;
   int rank = 0, size = 0, device = 0;
   Context context = nullptr;
-  std::shared_ptr<Config> config;
-  Comm* parent = nullptr;
+  std::shared_ptr<ConfigCopy> config;
+  CommRank* parent = nullptr;
   std::map<uint64_t, uint64_t> children;  // how many were made in each way
 
   bool making = true;  // the call or group that makes it has not returned
@@ -68,7 +68,7 @@ struct Comm {
 
 // The ranks that this process has of one communicator, and the id with which they come up.
 struct Armed {
-  std::vector<Comm*> ranks;
+  std::vector<CommRank*> ranks;
   UniqueId id;
 };
 
@@ -82,7 +82,7 @@ enum class State { running, frozen, armed, going_down, down, going_up, lost };
 // What a thread's open unit has done. It is settled when the unit closes.
 struct Effect {
   const void* thread;
-  Comm* comm;
+  CommRank* comm;
   enum { counted, made, destroyed } kind;
   uint64_t* counter;
 };
@@ -92,7 +92,7 @@ struct Process {
   std::condition_variable changed;
   State state = State::running;
   std::string why;
-  std::vector<Comm*> all, living;
+  std::vector<CommRank*> all, living;
   std::set<std::string> refusals;  // for good
 
   int units = 0, visitors = 0;  // see gate.h
@@ -110,12 +110,12 @@ struct Process {
   bool connects = false;  // in UP; only if all peers' libraries do
   bool preparing = false, wants_up = false, verbs_closed = false;
   // A loss is kept from the job while the lease lasts: it would exit before its snapshot is stored.
-  bool loss_told = false;
+  bool loss_reported = false;
 
   bool has_room(size_t comms);
-  Comm* add();
-  Comm* find(Handle ours) const;  // null once it is gone
-  void drop(Comm*);
+  CommRank* add();
+  CommRank* find(Handle ours) const;  // null once it is gone
+  void drop(CommRank*);
   void enter(State);
   Counts counts() const;  // the largest among our ranks
   bool behind(const Counts&) const;

@@ -1,4 +1,4 @@
-// The libraries under us: NCCL, the CUDA driver, our verbs library. We use only what the job has loaded.
+// Calls into the real libraries: NCCL, the CUDA driver, our verbs library. We use only what the job has loaded.
 #pragma once
 
 #include <atomic>

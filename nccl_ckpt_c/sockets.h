@@ -1,4 +1,4 @@
-// Which sockets are NCCL's. /proc can't tell, so we note them as they are made.
+// Tracks which sockets belong to NCCL. /proc does not show that, so we record them when they are created.
 #pragma once
 
 #include <cstdint>

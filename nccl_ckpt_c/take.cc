@@ -1,4 +1,5 @@
-// One thread leads each step. The calls that wait for peers run on yet another, which it can leave behind.
+// Destroys and recreates the communicators in a take. Each step runs in its own thread. NCCL calls that wait
+// for peers run in a further thread, which is abandoned if they hang.
 #include "take.h"
 
 #include <cstdio>
@@ -41,12 +42,12 @@ Done in_background(const std::function<void()>& work) {
 }
 
 bool await(const Done& done, int64_t ms) {
-  for (Patience patience(ms); !*done && !patience.over();) nap();
+  for (RunningTimeout patience(ms); !*done && !patience.over();) nap();
   return *done;
 }
 
 // Waits for the last call on a communicator, which may be non-blocking.
-Result settle(Handle real, Patience& patience) {
+Result settle(Handle real, RunningTimeout& patience) {
   for (Result state = kSuccess;; nap()) {
     if (const Result failed = REAL(ncclCommGetAsyncError)(real, &state)) return failed;
     if (state != kInProgress) return state;
@@ -69,7 +70,7 @@ Result for_ranks(const Armed& armed, Function function) {
 void synchronize(const Plan& plan) {
   std::set<Context> seen;
   for (const Armed& armed : plan)
-    for (const Comm* comm : armed.ranks)
+    for (const CommRank* comm : armed.ranks)
       if (seen.insert(comm->context).second)
         if (const int failed = cuda::synchronize(comm->context)) note(failure("cuCtxSynchronize", failed));
 }
@@ -84,14 +85,14 @@ Finalized finalize(const Armed& armed, int64_t limit_ms) {
   std::vector<Handle> olds;
   std::vector<bool> unfinished;
   locked([&] {
-    for (Comm* comm : armed.ranks) {
+    for (CommRank* comm : armed.ranks) {
       olds.push_back(std::exchange(comm->old, nullptr));
       unfinished.push_back(olds.back() && !comm->finalized);
     }
   });
   Result result =
       for_ranks(armed, [&](size_t i) { return unfinished[i] ? REAL(ncclCommFinalize)(olds[i]) : kSuccess; });
-  Patience patience(limit_ms);
+  RunningTimeout patience(limit_ms);
   for (const Handle old : olds)
     if (old && !result) result = settle(old, patience);
   if (result) note(failure("ncclCommFinalize", result));
@@ -113,7 +114,7 @@ void destroy(const Finalized& finalized) {
 Done tear_down(Process& self, const Plan& plan) {
   Lock lock(self.mutex);
   for (const Armed& armed : plan)
-    for (Comm* comm : armed.ranks)
+    for (CommRank* comm : armed.ranks)
       if (!comm->gone) comm->old = comm->real.swap(nullptr);
   self.changed.wait(lock, [&] { return !self.visitors; });
   lock.unlock();
@@ -126,11 +127,11 @@ Done tear_down(Process& self, const Plan& plan) {
   });
 }
 
-// The other ranks to which a rank has sent, and from which it has received. At a cut both ends agree.
+// The other ranks to which a rank has sent, and from which it has received. At a quiesce point both ends agree.
 struct Peers {
   std::set<int> to, from;
 
-  explicit Peers(const Comm& comm) {
+  explicit Peers(const CommRank& comm) {
     const auto add = [&](const std::map<int, uint64_t>& counts, std::set<int>& peers) {
       for (const auto& [peer, count] : counts)
         if (count && peer != comm.rank) peers.insert(peer);
@@ -158,7 +159,7 @@ Result complete(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& 
   const auto returned = std::make_shared<Result>();
   done = in_background([=] { *returned = for_ranks(armed, call); });
   Result result = await(done, limit_ms) ? *returned : kTimeout;
-  Patience patience(limit_ms);
+  RunningTimeout patience(limit_ms);
   for (const Slot& slot : *slots)
     if (!result) result = settle(slot.get(), patience);
   return result;
@@ -167,7 +168,7 @@ Result complete(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& 
 Result init(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
   addresses::seek_root(&armed.id);
   const Result result = complete(armed, slots, limit_ms, done, [=](size_t i) {
-    const Comm& comm = *armed.ranks[i];
+    const CommRank& comm = *armed.ranks[i];
     Handle* to = &(*slots)[i].value;
     if (!comm.config) return REAL(ncclCommInitRank)(to, comm.size, armed.id, comm.rank);
     return REAL(ncclCommInitRankConfig)(to, comm.size, armed.id, comm.rank, comm.config->data());
@@ -192,16 +193,16 @@ Result exchange_nothing(const Peers& peers, Handle real, Stream stream) {
 Result connect(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
   std::vector<Peers> peers;
   locked([&] {
-    for (const Comm* comm : armed.ranks) peers.emplace_back(*comm);
+    for (const CommRank* comm : armed.ranks) peers.emplace_back(*comm);
   });
   if (std::none_of(peers.begin(), peers.end(), std::mem_fn(&Peers::any))) return kSuccess;
   std::vector<Stream> streams;
-  for (const Comm* comm : armed.ranks)
+  for (const CommRank* comm : armed.ranks)
     streams.push_back(cuda::use(comm->context) ? nullptr : cuda::new_stream());
   Result result = complete(armed, slots, limit_ms, done, [=](size_t i) {
     return exchange_nothing(peers[i], (*slots)[i].get(), streams[i]);
   });
-  Patience patience(limit_ms);
+  RunningTimeout patience(limit_ms);
   for (size_t i = 0; i < streams.size() && *done; ++i) {
     cuda::use(armed.ranks[i]->context);
     for (; !result && cuda::is_busy(streams[i]); nap())
@@ -212,7 +213,7 @@ Result connect(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& d
 }
 
 // Makes a communicator anew, and adds its ranks to `made`. Returns why it could not, or nothing.
-std::string create(const Process& self, const Armed& armed, std::map<Comm*, Handle>& made) {
+std::string create(const Process& self, const Armed& armed, std::map<CommRank*, Handle>& made) {
   const int64_t limit_ms = self.up_ms;
   const auto slots = std::make_shared<std::vector<Slot>>(armed.ranks.size());
   Done done;
@@ -239,7 +240,7 @@ std::string create(const Process& self, const Armed& armed, std::map<Comm*, Hand
 }
 
 // Puts a new communicator behind the job's handle. Needs the mutex.
-Result install(Comm& comm, Handle real) {
+Result install(CommRank& comm, Handle real) {
   cuda::use(comm.context);
   for (auto& [number, op] : comm.ops) {
     void* scalar = op.on_device ? op.on_device : &op.value;
@@ -253,7 +254,7 @@ Result install(Comm& comm, Handle real) {
   return kSuccess;
 }
 
-void conclude(Process& self, const std::map<Comm*, Handle>& made, std::string why) {
+void conclude(Process& self, const std::map<CommRank*, Handle>& made, std::string why) {
   std::vector<Handle> unwanted;
   int64_t grace_ms = 0;
   Lock lock(self.mutex);
@@ -266,14 +267,14 @@ void conclude(Process& self, const std::map<Comm*, Handle>& made, std::string wh
       grace_ms = std::min(self.up_ms / 4, kLongestGraceMs);
   }
   const auto& living = self.living;
-  const bool lost = std::any_of(living.begin(), living.end(), [](Comm* comm) { return !comm->real.get(); });
+  const bool lost = std::any_of(living.begin(), living.end(), [](CommRank* comm) { return !comm->real.get(); });
   if (!why.empty()) self.why = why;
   if (lost) dprintf(STDERR_FILENO, "cw-snapshot: NCCL's communicators are lost: %s\n", why.c_str());
   self.enter(lost ? State::lost : State::running);
   if (unwanted.empty()) return;
   ++self.units;
   lock.unlock();
-  for (Patience patience(grace_ms); !patience.over();) nap();
+  for (RunningTimeout patience(grace_ms); !patience.over();) nap();
   for (const Handle real : unwanted) REAL(ncclCommAbort)(real);
   lock.lock();
   --self.units;
@@ -281,9 +282,9 @@ void conclude(Process& self, const std::map<Comm*, Handle>& made, std::string wh
 
 // Without `teardown` the old communicators are still there, and each stays unless its successor can be made.
 // All ranks of a communicator see the same outcome, even if they share no other.
-void come_up(Process& self, Done teardown) {
+void run_up(Process& self, Done teardown) {
   std::string why = std::exchange(self.verbs_closed, false) ? verbs::up() : "";
-  std::map<Comm*, Handle> made;
+  std::map<CommRank*, Handle> made;
   Plan renewed;
   // One that the job has aborted meanwhile is made too, or its other ranks would wait for us in vain.
   for (const Armed& armed : self.plan) {
@@ -298,7 +299,7 @@ void come_up(Process& self, Done teardown) {
   conclude(self, made, why);
 }
 
-void lead_down(Process& self) {
+void run_down(Process& self) {
   const Done done = tear_down(self, self.plan);
   const auto wants_up = [&] { return locked([&] { return self.wants_up; }); };
   while (!*done && !wants_up()) nap();
@@ -312,13 +313,13 @@ void lead_down(Process& self) {
   if (!self.wants_up) return self.enter(State::down);
   self.enter(State::going_up);
   lock.unlock();
-  come_up(self, done);
+  run_up(self, done);
 }
 
 void make_ids(Process& self) {
   addresses::making_root = true;
   Lock lock(self.mutex);
-  for (Comm* comm : std::vector(self.living)) {
+  for (CommRank* comm : std::vector(self.living)) {
     if (self.state != State::frozen || !comm->ready || comm->rank || comm->fresh) continue;
     UniqueId id{};
     lock.unlock();
@@ -340,25 +341,25 @@ bool prepare(Process& self) {
 }
 
 bool go_down(Process& self) {
-  if (!spawn([&self] { lead_down(self); })) return false;
+  if (!spawn([&self] { run_down(self); })) return false;
   self.wants_up = false;
   self.enter(State::going_down);
   return true;
 }
 
-bool resume(Process& self, bool unbidden) {
+bool resume(Process& self, bool lease_expired) {
   if (self.state == State::frozen) self.enter(State::running);
-  if (self.state == State::lost && unbidden) {
-    for (Comm* comm : self.living) comm->lost = true;
-    self.loss_told = true;
+  if (self.state == State::lost && lease_expired) {
+    for (CommRank* comm : self.living) comm->lost = true;
+    self.loss_reported = true;
     self.changed.notify_all();
   }
   if (self.state == State::going_down) self.wants_up = true;
   if (self.state != State::armed && self.state != State::down) return true;
   const Done teardown = self.state == State::down ? std::make_shared<std::atomic<bool>>(true) : nullptr;
-  const bool started = spawn([&self, teardown, unbidden] {
-    if (teardown && unbidden) synchronize(self.plan);  // blocks while the driver's lock is held
-    come_up(self, teardown);
+  const bool started = spawn([&self, teardown, lease_expired] {
+    if (teardown && lease_expired) synchronize(self.plan);  // blocks while the driver's lock is held
+    run_up(self, teardown);
   });
   if (started) self.enter(State::going_up);
   return started;

@@ -7,7 +7,7 @@ namespace cwsnap {
 
 bool prepare(Process&);
 bool go_down(Process&);
-// `unbidden`: the lease has run out, so nobody has said that the GPUs are back.
-bool resume(Process&, bool unbidden);
+// `lease_expired`: no command asked for this, so nobody has confirmed that the GPUs are back.
+bool resume(Process&, bool lease_expired);
 
 }  // namespace cwsnap

@@ -1,4 +1,4 @@
-// Our own threads, and their time limits.
+// Starts the library's own threads, and measures their timeouts.
 #pragma once
 
 #include <pthread.h>
@@ -35,11 +35,11 @@ namespace cwsnap {
 
 // A time limit that stands still while the process is stopped or in a snapshot. Ask at least once a tick:
 // a longer gap counts as two ticks.
-class Patience {
+class RunningTimeout {
  public:
   static constexpr std::chrono::milliseconds kTick{50};
 
-  explicit Patience(int64_t ms) : left_(std::chrono::milliseconds(ms)) {}
+  explicit RunningTimeout(int64_t ms) : left_(std::chrono::milliseconds(ms)) {}
 
   bool over() {
     const auto now = Clock::now();

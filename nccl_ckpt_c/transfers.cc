@@ -1,4 +1,4 @@
-// The calls that move data. Each wrapper has its arguments translated in place, then passes them on.
+// Wraps NCCL's collectives, sends and receives. Each wrapper translates its arguments and passes them on.
 #include "gate.h"
 
 namespace cwsnap {
@@ -42,7 +42,7 @@ Result all_to_all(Handle& handle, Stream stream, Function function) {
 }
 
 template <typename Function>
-Result rooted(Handle& handle, Stream stream, decltype(&Comm::gathers) counts, int root, Function function) {
+Result rooted(Handle& handle, Stream stream, decltype(&CommRank::gathers) counts, int root, Function function) {
   const auto prepare = [&](Call& call) {
     call.count(call.comm->calls);
     if (root >= 0 && root < call.comm->size) call.count((call.comm->*counts)[root]);
@@ -51,7 +51,7 @@ Result rooted(Handle& handle, Stream stream, decltype(&Comm::gathers) counts, in
 }
 
 template <typename Function>
-Result directed(Handle& handle, Stream stream, decltype(&Comm::sent) counts, int peer, Function function) {
+Result directed(Handle& handle, Stream stream, decltype(&CommRank::sent) counts, int peer, Function function) {
   const auto prepare = [&](Call& call) {
     if (peer >= 0 && peer < call.comm->size) call.count((call.comm->*counts)[peer]);
   };
@@ -99,14 +99,14 @@ CW_EXPORT Result ncclBroadcast(const void* in, void* out, size_t count, int type
 
 CW_EXPORT Result ncclGather(const void* in, void* out, size_t count, int type, int root, Handle comm,
                             Stream stream) {
-  return rooted(comm, stream, &Comm::gathers, root, [&] {
+  return rooted(comm, stream, &CommRank::gathers, root, [&] {
     return REAL(ncclGather)(in, out, count, type, root, comm, stream);
   });
 }
 
 CW_EXPORT Result ncclScatter(const void* in, void* out, size_t count, int type, int root, Handle comm,
                              Stream stream) {
-  return rooted(comm, stream, &Comm::scatters, root, [&] {
+  return rooted(comm, stream, &CommRank::scatters, root, [&] {
     return REAL(ncclScatter)(in, out, count, type, root, comm, stream);
   });
 }
@@ -116,13 +116,13 @@ CW_EXPORT Result ncclBcast(void* buffer, size_t count, int type, int root, Handl
 }
 
 CW_EXPORT Result ncclSend(const void* in, size_t count, int type, int peer, Handle comm, Stream stream) {
-  return directed(comm, stream, &Comm::sent, peer, [&] {
+  return directed(comm, stream, &CommRank::sent, peer, [&] {
     return REAL(ncclSend)(in, count, type, peer, comm, stream);
   });
 }
 
 CW_EXPORT Result ncclRecv(void* out, size_t count, int type, int peer, Handle comm, Stream stream) {
-  return directed(comm, stream, &Comm::received, peer, [&] {
+  return directed(comm, stream, &CommRank::received, peer, [&] {
     return REAL(ncclRecv)(out, count, type, peer, comm, stream);
   });
 }
@@ -173,14 +173,14 @@ CW_EXPORT Result ncclBroadcastConfig(const void* in, void* out, size_t count, in
 
 CW_EXPORT Result ncclGatherConfig(const void* in, void* out, size_t count, int type, int root, Handle comm,
                                   Stream stream, const void* config) {
-  return rooted(comm, stream, &Comm::gathers, root, [&] {
+  return rooted(comm, stream, &CommRank::gathers, root, [&] {
     return REAL(ncclGatherConfig)(in, out, count, type, root, comm, stream, config);
   });
 }
 
 CW_EXPORT Result ncclScatterConfig(const void* in, void* out, size_t count, int type, int root, Handle comm,
                                    Stream stream, const void* config) {
-  return rooted(comm, stream, &Comm::scatters, root, [&] {
+  return rooted(comm, stream, &CommRank::scatters, root, [&] {
     return REAL(ncclScatterConfig)(in, out, count, type, root, comm, stream, config);
   });
 }

@@ -18,18 +18,18 @@ namespace cwsnap {
 namespace {
 
 constexpr int64_t kGuestPatience = 5000;
-constexpr rlim_t kMostGuests = 4096;
+constexpr rlim_t kMaxHandshakes = 4096;
 
 // The descriptors are the job's, and anybody can connect.
-size_t most_guests() {
+size_t max_handshakes() {
   rlimit descriptors{};
   getrlimit(RLIMIT_NOFILE, &descriptors);
-  return std::clamp<rlim_t>(descriptors.rlim_cur / 4, 1, kMostGuests);
+  return std::clamp<rlim_t>(descriptors.rlim_cur / 4, 1, kMaxHandshakes);
 }
 
 }  // namespace
 
-void Door::open() {
+void Acceptor::open() {
   if (fd_ >= 0) {
     const int none = 0;
     setsockopt(fd_, SOL_SOCKET, SO_DETACH_FILTER, &none, sizeof none);
@@ -53,21 +53,21 @@ void Door::open() {
   host_.loop.watch(fd_, EPOLLIN, this);
 }
 
-void Door::close() {
-  guests_.clear();
+void Acceptor::close() {
+  handshakes_.clear();
   if (fd_ >= 0) host_.loop.close(fd_);
   fd_ = -1;
 }
 
-void Door::rest() {
+void Acceptor::rest() {
   sock_filter nothing{BPF_RET | BPF_K, 0, 0, 0};
   const sock_fprog filter{1, &nothing};
   if (setsockopt(fd_, SOL_SOCKET, SO_ATTACH_FILTER, &filter, sizeof filter)) return close();
   ready(0);  // drain the backlog: no connection may remain
-  guests_.clear();
+  handshakes_.clear();
 }
 
-void Door::ready(uint32_t) {
+void Acceptor::ready(uint32_t) {
   for (;;) {
     SocketAddress local(Address{}, 0), remote(Address{}, 0);
     const int fd = host_.loop.accept(fd_, SOCK_NONBLOCK, this);
@@ -81,64 +81,64 @@ void Door::ready(uint32_t) {
       continue;
     }
     // The oldest makes room, so that silent connections can't keep peers out. A peer would dial again.
-    if (guests_.size() >= most_guests()) turn_away(*guests_.front().lane, "");
+    if (handshakes_.size() >= max_handshakes()) reject(*handshakes_.front().lane, "");
     // Replies leave through the NIC that the peer connected to, whatever the routes say.
     const std::string& name = host_.nics[nic].name;
     setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, name.data(), name.size());
-    Guest guest{std::make_unique<TcpLane>(host_.loop, host_.settings, 0, this), now_ms(),
+    Handshake handshake{std::make_unique<TcpLane>(host_.loop, host_.settings, 0, this), now_ms(),
                 address_of(remote.get()), {}};
-    fill_random(guest.nonce, kNonceBytes);
-    guest.lane->adopt(fd);
-    guest.lane->nic = nic;
+    fill_random(handshake.nonce, kNonceBytes);
+    handshake.lane->adopt(fd);
+    handshake.lane->nic = nic;
     Frame greeting;
-    greeting.kind = Kind::Greeting;
+    greeting.kind = FrameKind::Greeting;
     greeting.length = kNonceBytes;
-    guest.lane->say(greeting, guest.nonce);
-    guests_.push_back(std::move(guest));
+    handshake.lane->say(greeting, handshake.nonce);
+    handshakes_.push_back(std::move(handshake));
   }
 }
 
-std::vector<Door::Guest>::iterator Door::find(const Lane& lane) {
-  return std::find_if(guests_.begin(), guests_.end(),
-                      [&](const Guest& one) { return one.lane.get() == &lane; });
+std::vector<Acceptor::Handshake>::iterator Acceptor::find(const Lane& lane) {
+  return std::find_if(handshakes_.begin(), handshakes_.end(),
+                      [&](const Handshake& one) { return one.lane.get() == &lane; });
 }
 
-void Door::lost(Lane& lane, Loss) {
-  const auto guest = find(lane);
-  if (guest == guests_.end()) return;
-  host_.loop.retire(std::move(guest->lane));
-  guests_.erase(guest);
+void Acceptor::lost(Lane& lane, Loss) {
+  const auto handshake = find(lane);
+  if (handshake == handshakes_.end()) return;
+  host_.loop.retire(std::move(handshake->lane));
+  handshakes_.erase(handshake);
 }
 
-void Door::turn_away(Lane& lane, const std::string& why) {
+void Acceptor::reject(Lane& lane, const std::string& why) {
   if (!why.empty()) warn("refused a connection: " + why);
   lane.drop();
   lost(lane, Loss::Broken);
 }
 
-void Door::tick(int64_t now) {
-  for (size_t i = guests_.size(); i-- > 0;)
-    if (now - guests_[i].since > kGuestPatience) turn_away(*guests_[i].lane, "");
+void Acceptor::tick(int64_t now) {
+  for (size_t i = handshakes_.size(); i-- > 0;)
+    if (now - handshakes_[i].since > kGuestPatience) reject(*handshakes_[i].lane, "");
 }
 
-void Door::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
-  const auto guest = find(lane);
-  if (frame.kind != Kind::Hello || frame.length != kMostWords || frame.lane >= kMostLanes)
-    return turn_away(lane, "it does not speak our protocol");
-  const Introduction who{frame.message, frame.offset, frame.total, frame.lane};
+void Acceptor::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
+  const auto handshake = find(lane);
+  if (frame.kind != FrameKind::Hello || frame.length != kMostWords || frame.lane >= kMostLanes)
+    return reject(lane, "it does not speak our protocol");
+  const HandshakeIdentity who{frame.message, frame.offset, frame.total, frame.lane};
   uint8_t proof[kProofBytes];
-  prove(host_.settings.key, "hello", who, guest->nonce, words, proof);
-  if (!same(proof, words + kNonceBytes)) return turn_away(lane, "it does not know the key of this job");
+  prove(host_.settings.key, "hello", who, handshake->nonce, words, proof);
+  if (!same(proof, words + kNonceBytes)) return reject(lane, "it does not know the key of this job");
 
   Receiver* receiver = host_.receiver(who.comm);
   const auto listener = listeners_.find(who.listener);
   if (receiver ? receiver->error() != abi::kSuccess
                : listener == listeners_.end() || host_.has_closed(who.comm)) {
     Frame gone;
-    gone.kind = Kind::Gone;
+    gone.kind = FrameKind::Gone;
     gone.message = host_.had_received(who.comm);
     lane.say(gone);
-    return turn_away(lane, "");
+    return reject(lane, "");
   }
   const bool first = !receiver;
   if (first) {
@@ -146,14 +146,14 @@ void Door::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
     host_.add(receiver);
   }
   Frame welcome;
-  welcome.kind = Kind::Welcome;
+  welcome.kind = FrameKind::Welcome;
   welcome.length = kProofBytes;
-  prove(host_.settings.key, "welcome", who, guest->nonce, words, proof);
+  prove(host_.settings.key, "welcome", who, handshake->nonce, words, proof);
   lane.say(welcome, proof);
   lane.number = frame.lane;
   lane.generation = who.generation;
-  Guest joining = std::move(*guest);
-  guests_.erase(guest);
+  Handshake joining = std::move(*handshake);
+  handshakes_.erase(handshake);
   receiver->join(std::move(joining.lane), joining.address, static_cast<uint16_t>(frame.tag));
   if (first) {
     const std::lock_guard lock(listener->second->mutex);

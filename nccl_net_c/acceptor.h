@@ -1,4 +1,4 @@
-// Where peers connect: one listening socket for all NICs, for first connections and reconnects.
+// Accepts and authenticates the peers' connections and reconnects, on one listening socket for all NICs.
 #pragma once
 
 #include <deque>
@@ -18,9 +18,9 @@ struct Listener {
   std::deque<Receiver*> waiting;
 };
 
-class Door : public Watcher, public LaneUser {
+class Acceptor : public Watcher, public LaneUser {
  public:
-  explicit Door(Host& host) : host_(host) {}
+  explicit Acceptor(Host& host) : host_(host) {}
 
   // Throws std::runtime_error.
   void open();
@@ -37,25 +37,25 @@ class Door : public Watcher, public LaneUser {
   void ready(uint32_t events) override;
   uint8_t* place(Lane&, const Frame&, size_t) override { return nullptr; }
   void arrived(Lane& lane, const Frame& frame, const uint8_t* words) override;
-  bool next(Lane&, Load&) override { return false; }
+  bool next(Lane&, OutgoingFrame&) override { return false; }
   void connected(Lane&) override {}
   void lost(Lane& lane, Loss loss) override;
 
  private:
-  struct Guest {
+  struct Handshake {
     std::unique_ptr<TcpLane> lane;
     int64_t since;
     Address address;  // source address
     uint8_t nonce[kNonceBytes];
   };
 
-  std::vector<Guest>::iterator find(const Lane& lane);
-  void turn_away(Lane& lane, const std::string& why);
+  std::vector<Handshake>::iterator find(const Lane& lane);
+  void reject(Lane& lane, const std::string& why);
 
   Host& host_;
   int fd_ = -1;
   uint16_t port_ = 0;
-  std::vector<Guest> guests_;
+  std::vector<Handshake> handshakes_;
   std::map<uint64_t, Listener*> listeners_;
 };
 

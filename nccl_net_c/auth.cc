@@ -73,7 +73,7 @@ std::array<uint8_t, 32> hmac(const std::string& key, const std::string& data) {
 
 }  // namespace
 
-void prove(const std::string& key, const std::string& purpose, const Introduction& who,
+void prove(const std::string& key, const std::string& purpose, const HandshakeIdentity& who,
            const uint8_t* acceptor_nonce, const uint8_t* dialler_nonce, uint8_t* proof) {
   if (key.empty()) {
     std::fill_n(proof, kProofBytes, 0);

@@ -1,4 +1,4 @@
-// Both sides must know the job's key: HMAC-SHA256 over what both have sent.
+// Authenticates a connection: each side proves that it knows the job's key, by an HMAC-SHA256 of the handshake.
 #pragma once
 
 #include <cstdint>
@@ -8,12 +8,12 @@
 
 namespace cwsnap {
 
-struct Introduction {
+struct HandshakeIdentity {
   uint64_t comm, listener, generation, lane;
 };
 
 // Proof of the key for one side's `purpose` in one handshake; all zero without a key.
-void prove(const std::string& key, const std::string& purpose, const Introduction& who,
+void prove(const std::string& key, const std::string& purpose, const HandshakeIdentity& who,
            const uint8_t* acceptor_nonce, const uint8_t* dialler_nonce, uint8_t* proof);
 
 // Compares proofs in constant time.

@@ -34,27 +34,27 @@ void Comm::opened(Lane& lane) {
   peer_rests_ = false;
   refused_for_ = 0;
   established_.store(true, std::memory_order_release);
-  Way& way = ways_[lane.number];
-  way.worked = true;
-  way.last_event = "connected";
-  way.last_event_at = now_ms();
-  way.bytes_before = way.bytes;
+  Path& path = paths_[lane.number];
+  path.worked = true;
+  path.last_event = "connected";
+  path.last_event_at = now_ms();
+  path.bytes_before = path.bytes;
 }
 
 // Some networks pass a greeting but no larger packet. Such a lane keeps reopening and is lost each time.
-bool Comm::proven(const Way& way, int64_t now) const {
-  return way.lane && way.lane->open && (way.bytes > way.bytes_before || now - way.last_event_at >= kProven);
+bool Comm::proven(const Path& path, int64_t now) const {
+  return path.lane && path.lane->open && (path.bytes > path.bytes_before || now - path.last_event_at >= kProven);
 }
 
 void Comm::lost(Lane& lane, Loss loss) {
-  Way& way = ways_[lane.number];
-  const bool was_open = std::exchange(way.worked, false);
+  Path& path = paths_[lane.number];
+  const bool was_open = std::exchange(path.worked, false);
   if (was_open) {
-    ++way.failures;
-    way.last_event = name(loss);
-    way.last_event_at = now_ms();
+    ++path.failures;
+    path.last_event = name(loss);
+    path.last_event_at = now_ms();
     info("lane " + std::to_string(lane.number) + " to the peer of " + std::to_string(id) + ": " + name(loss));
-    if (loss != Loss::Told) tell_down(lane);
+    if (loss != Loss::Told) announce_down(lane);
   }
   if (loss == Loss::Refused && !any_open()) {
     const int64_t before = std::exchange(refused_at_, now_ms());
@@ -63,27 +63,27 @@ void Comm::lost(Lane& lane, Loss loss) {
   on_lost(lane);
 }
 
-void Comm::tell_down(const Lane& lane) {
+void Comm::announce_down(const Lane& lane) {
   Frame frame;
-  frame.kind = Kind::Down;
+  frame.kind = FrameKind::Down;
   frame.lane = lane.number;
   frame.offset = lane.generation;
   // Send on all lanes: the next one may be dead without our knowing yet.
-  for (Way& way : ways_)
-    if (way.lane && way.lane->open) way.lane->say(frame);
+  for (Path& path : paths_)
+    if (path.lane && path.lane->open) path.lane->say(frame);
 }
 
 Lane* Comm::any_open() const {
-  for (const Way& way : ways_)
-    if (way.lane && way.lane->open) return way.lane.get();
+  for (const Path& path : paths_)
+    if (path.lane && path.lane->open) return path.lane.get();
   return nullptr;
 }
 
 bool Comm::common(Lane&, const Frame& frame) {
   switch (frame.kind) {
-    case Kind::Down:
-      if (frame.lane < ways_.size()) {
-        Lane* lane = ways_[frame.lane].lane.get();
+    case FrameKind::Down:
+      if (frame.lane < paths_.size()) {
+        Lane* lane = paths_[frame.lane].lane.get();
         // It refers to an older connection than the current one: we already know.
         if (lane && lane->alive() && lane->generation == frame.offset) {
           lane->drop();
@@ -91,15 +91,15 @@ bool Comm::common(Lane&, const Frame& frame) {
         }
       }
       return true;
-    case Kind::Rest:
+    case FrameKind::Rest:
       peer_rests_ = true;
       return true;
-    case Kind::Bye:
+    case FrameKind::Bye:
       // Acknowledgements may still be on their way over other lanes.
       peer_has(frame.message);
       fail(abi::kRemoteError);
       return true;
-    case Kind::Ping:
+    case FrameKind::Ping:
       return true;
     default:
       return false;
@@ -109,8 +109,8 @@ bool Comm::common(Lane&, const Frame& frame) {
 void Comm::fail(int result) {
   if (error()) return;
   error_.store(result, std::memory_order_release);
-  for (Way& way : ways_)
-    if (way.lane) way.lane->drop();
+  for (Path& path : paths_)
+    if (path.lane) path.lane->drop();
   requests.fail(result);
 }
 
@@ -120,8 +120,8 @@ bool Comm::tick(int64_t now, int64_t missed) {
     useful_at_ = now;
     return false;
   }
-  for (Way& way : ways_) {
-    Lane* lane = way.lane.get();
+  for (Path& path : paths_) {
+    Lane* lane = path.lane.get();
     if (!lane || !lane->open) continue;
     if (!missed && lane->silent(host.settings.suspect_ms)) {
       lane->drop();
@@ -132,7 +132,7 @@ bool Comm::tick(int64_t now, int64_t missed) {
     }
   }
   useful_at_ += missed;  // a stopped process did not try to connect
-  if (std::any_of(ways_.begin(), ways_.end(), [&](const Way& way) { return proven(way, now); }))
+  if (std::any_of(paths_.begin(), paths_.end(), [&](const Path& path) { return proven(path, now); }))
     useful_at_ = now;
   if (!any_open()) {
     const int64_t useless = now - useful_at_;
@@ -151,25 +151,25 @@ bool Comm::tick(int64_t now, int64_t missed) {
 void Comm::nic_changed(int nic, bool usable) {
   if (error() || flow_ == Flow::Resting) return;
   if (usable) return on_nic_usable(nic);
-  for (Way& way : ways_) {
-    if (!way.lane || way.lane->nic != nic || !way.lane->alive()) continue;
-    way.lane->drop();
-    lost(*way.lane, Loss::Carrier);
+  for (Path& path : paths_) {
+    if (!path.lane || path.lane->nic != nic || !path.lane->alive()) continue;
+    path.lane->drop();
+    lost(*path.lane, Loss::Carrier);
   }
 }
 
 void Comm::rest() {
   flow_ = Flow::Resting;
   Frame frame;
-  frame.kind = Kind::Rest;
-  for (Way& way : ways_) {
-    if (!way.lane || !way.lane->alive()) continue;
-    if (way.lane->open) way.lane->say(frame);
-    way.lane->drop();
-    way.worked = false;
-    way.last_event = "at rest";
-    way.last_event_at = now_ms();
-    on_lost(*way.lane);
+  frame.kind = FrameKind::Rest;
+  for (Path& path : paths_) {
+    if (!path.lane || !path.lane->alive()) continue;
+    if (path.lane->open) path.lane->say(frame);
+    path.lane->drop();
+    path.worked = false;
+    path.last_event = "at rest";
+    path.last_event_at = now_ms();
+    on_lost(*path.lane);
   }
 }
 
@@ -182,10 +182,10 @@ void Comm::wake() {
   peer_rests_ |= !any_open();
 }
 
-void Comm::remap(const std::vector<Move>& moves) {
+void Comm::remap(const std::vector<AddressChange>& moves) {
   for (Address& address : remote_.addresses) {
     const auto move =
-        std::find_if(moves.begin(), moves.end(), [&](const Move& one) { return one.from == address; });
+        std::find_if(moves.begin(), moves.end(), [&](const AddressChange& one) { return one.from == address; });
     if (move == moves.end()) continue;
     address = move->to;
     if (move->port) remote_.port = move->port;
@@ -195,12 +195,12 @@ void Comm::remap(const std::vector<Move>& moves) {
 void Comm::bye() {
   flow_ = Flow::Resting;
   Frame frame;
-  frame.kind = Kind::Bye;
+  frame.kind = FrameKind::Bye;
   frame.message = complete_below();
-  for (Way& way : ways_) {
-    if (!way.lane) continue;
-    if (way.lane->open) way.lane->say(frame);
-    way.lane->drop();
+  for (Path& path : paths_) {
+    if (!path.lane) continue;
+    if (path.lane->open) path.lane->say(frame);
+    path.lane->drop();
   }
 }
 
@@ -209,28 +209,28 @@ std::string Comm::describe() const {
   std::string text = "{\"id\":\"" + std::to_string(id) + "\",\"role\":\"" + role() +
                      "\",\"device\":" + std::to_string(device) + ",\"error\":" + std::to_string(error()) +
                      ",\"lanes\":[";
-  for (size_t i = 0; i < ways_.size(); ++i) {
-    const Way& way = ways_[i];
-    const Lane* lane = way.lane.get();
+  for (size_t i = 0; i < paths_.size(); ++i) {
+    const Path& path = paths_[i];
+    const Lane* lane = path.lane.get();
     const bool known = lane && lane->nic >= 0;
     text +=
         std::string(i ? "," : "") + "{\"lane\":" + std::to_string(i) + ",\"nic\":\"" +
         (known ? host.nics[lane->nic].name : "") + "\",\"state\":\"" + (lane && lane->open ? "up" : "down") +
-        "\",\"bytes\":" + std::to_string(way.bytes) +
+        "\",\"bytes\":" + std::to_string(path.bytes) +
         ",\"rtt_us\":" + std::to_string(lane ? lane->rtt_us() : 0) +
-        ",\"failures\":" + std::to_string(way.failures) + ",\"last_event\":\"" + way.last_event +
-        "\",\"last_event_s\":" + std::to_string(way.last_event_at ? (now - way.last_event_at) / 1000 : -1) +
+        ",\"failures\":" + std::to_string(path.failures) + ",\"last_event\":\"" + path.last_event +
+        "\",\"last_event_s\":" + std::to_string(path.last_event_at ? (now - path.last_event_at) / 1000 : -1) +
         "}";
   }
   return text + "]}";
 }
 
 void Comm::describe_waits(int64_t since, std::string& lanes) const {
-  for (const Way& way : ways_) {
-    if (!way.lane || way.lane->nic < 0) continue;
+  for (const Path& path : paths_) {
+    if (!path.lane || path.lane->nic < 0) continue;
     lanes += std::string(lanes.empty() ? "" : ",") + "{\"id\":\"" + std::to_string(id) + "/" +
-             std::to_string(way.lane->number) + "\",\"role\":\"" + role() + "\",\"nic\":\"" +
-             host.nics[way.lane->nic].name + "\"," + way.waits.describe(since) + "}";
+             std::to_string(path.lane->number) + "\",\"role\":\"" + role() + "\",\"nic\":\"" +
+             host.nics[path.lane->nic].name + "\"," + path.waits.describe(since) + "}";
   }
 }
 

@@ -1,4 +1,4 @@
-// What both ends of a communicator share: its lanes, their failures, and when to give up.
+// The base class of Sender and Receiver: a communicator's lanes, their failures, and when to give up.
 #pragma once
 
 #include <atomic>
@@ -21,7 +21,7 @@ struct Remote {
 };
 
 // An address that a peer had, and where it is now.
-struct Move {
+struct AddressChange {
   Address from, to;
   uint16_t port;  // 0: as before
 };
@@ -45,7 +45,7 @@ class Comm : public LaneUser {
   void rest();  // close every connection, make none
   void wake();
   // Addresses of the peer have changed, as after its restore on another host.
-  void remap(const std::vector<Move>& moves);
+  void remap(const std::vector<AddressChange>& moves);
   void bye();                      // tell the peer that this communicator is closed, and close its lanes
   virtual bool quiet() const = 0;  // nothing of ours is in flight
   virtual const char* role() const = 0;
@@ -60,7 +60,7 @@ class Comm : public LaneUser {
   const int device;
 
  protected:
-  struct Way {
+  struct Path {
     std::unique_ptr<Lane> lane;
     bool worked = false;        // the lane has been open since it was last lost
     uint64_t bytes = 0;         // message bytes, without duplicates
@@ -68,14 +68,14 @@ class Comm : public LaneUser {
     uint64_t failures = 0;      // connections that were lost
     std::string last_event = "not yet connected";
     int64_t last_event_at = 0;
-    Waits waits;  // only a sender has any
+    WaitStats waits;  // only a sender has any
   };
 
   static constexpr int64_t kProven = 5000;  // ms after which an open lane counts as healthy
 
   void fail(int result);
   void opened(Lane& lane);
-  void tell_down(const Lane& lane);
+  void announce_down(const Lane& lane);
   Lane* any_open() const;
   // Handle a frame common to both ends; false for any other.
   bool common(Lane& lane, const Frame& frame);
@@ -87,7 +87,7 @@ class Comm : public LaneUser {
   virtual void on_tick(int64_t now) = 0;
   virtual void on_nic_usable(int) {}
 
-  std::vector<Way> ways_;
+  std::vector<Path> paths_;
   Remote remote_;
   enum class Flow { On, Draining, Resting };
   Flow flow_ = Flow::On;
@@ -97,7 +97,7 @@ class Comm : public LaneUser {
  private:
   std::atomic<int> error_{abi::kSuccess};
   std::atomic<bool> established_{false};
-  bool proven(const Way& way, int64_t now) const;
+  bool proven(const Path& path, int64_t now) const;
 
   int64_t useful_at_ = now_ms();  // when an open lane last carried data or stayed up
   int64_t refused_for_ = 0;  // ms, since a lane was open. Silence does not count

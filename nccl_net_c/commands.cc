@@ -1,4 +1,4 @@
-// What the net plugin answers on its control socket.
+// Handles the commands that the net plugin receives on its control socket.
 #include <arpa/inet.h>
 
 #include <sstream>
@@ -50,7 +50,7 @@ std::string Host::answer(const std::string& line) {
       return describe();
     }
     if (command == "remap") {
-      std::vector<Move> moves;
+      std::vector<AddressChange> moves;
       for (std::string from, to; words >> from >> to;) {
         uint16_t port = 0;
         if (const size_t at = to.find('/'); at != std::string::npos) {

@@ -12,7 +12,7 @@ namespace cwsnap::core {
 namespace {
 
 // How to reach a listener: what NCCL carries from `listen` to `connect`.
-struct Handle {
+struct ListenHandle {
   uint32_t magic;
   uint16_t port;
   uint8_t version, count;
@@ -22,7 +22,7 @@ struct Handle {
   // The connecting side keeps its state here: it gets the same handle until it is connected.
   Sender* connecting;
 };
-static_assert(sizeof(Handle) == abi::kHandleBytes);
+static_assert(sizeof(ListenHandle) == abi::kHandleBytes);
 
 constexpr uint32_t kMagic = 0x4e535743;  // "CWSN"
 
@@ -30,7 +30,7 @@ std::mutex mutex;
 Host* host = nullptr;  // never destroyed at exit: its thread may still run then
 int users = 0;
 
-std::vector<Address> addresses(const Handle& handle) {
+std::vector<Address> addresses(const ListenHandle& handle) {
   std::vector<Address> found(handle.count);
   for (size_t i = 0; i < found.size(); ++i) {
     if (handle.is_ipv6) {
@@ -106,10 +106,10 @@ int listen(int device, void* to, void** listener) {
   auto* made = new Listener;
   fill_random(&made->id, sizeof made->id);
   made->device = device;
-  Handle handle{};
+  ListenHandle handle{};
   host->loop.call([&] {
-    host->door.add(made);
-    handle.port = host->door.port();
+    host->acceptor.add(made);
+    handle.port = host->acceptor.port();
     const auto& nics = host->nics;
     handle.is_ipv6 = SocketAddress(nics[0].address, 0).family() == AF_INET6;
     const size_t size = handle.is_ipv6 ? 16 : 4;
@@ -127,7 +127,7 @@ int listen(int device, void* to, void** listener) {
 
 int connect(int device, void* to, void** sender) {
   *sender = nullptr;
-  Handle handle;
+  ListenHandle handle;
   std::memcpy(&handle, to, sizeof handle);
   if (!host || device < 0 || device >= static_cast<int>(host->shown.size())) return abi::kInvalidArgument;
   if (handle.magic != kMagic || handle.version != kProtocol || !handle.count) {
@@ -217,7 +217,7 @@ int close_receiver(void* receiver) {
 int close_listener(void* which) {
   auto* listener = static_cast<Listener*>(which);
   if (!listener) return abi::kSuccess;
-  host->loop.call([=] { host->door.remove(listener); });
+  host->loop.call([=] { host->acceptor.remove(listener); });
   for (Receiver* receiver : listener->waiting) close(receiver);  // nobody will accept them
   delete listener;
   return abi::kSuccess;

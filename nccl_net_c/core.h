@@ -1,4 +1,4 @@
-// What NCCL asks for, in one form for all versions of its interface.
+// The functions that NCCL calls, implemented once for all versions of its interface (abi_versions.cc).
 #pragma once
 
 #include "abi.h"

@@ -1,4 +1,4 @@
-// What goes over a connection: frames of 64 bytes, little endian, some followed by payload.
+// The wire format: frames of 64 bytes, little endian, some followed by payload.
 // docs/internals/net-plugin.md describes each, byte for byte.
 #pragma once
 
@@ -11,7 +11,7 @@ constexpr uint8_t kProtocol = 2;
 constexpr size_t kMostChunk = size_t{1} << 20;
 constexpr size_t kMostLanes = 64;
 
-enum class Kind : uint8_t {
+enum class FrameKind : uint8_t {
   Greeting = 1,  // accepting side first: 16 random bytes
   Hello,         // dialing side: communicator, listener, lane; 16 random bytes and a proof of the job key
   Welcome,       // the proof of the other side
@@ -27,7 +27,7 @@ enum class Kind : uint8_t {
 };
 
 struct Frame {
-  Kind kind = Kind::Ping;
+  FrameKind kind = FrameKind::Ping;
   uint8_t lane = 0;
   uint8_t eager = 0;  // Data that was not offered before
   uint8_t version = kProtocol;

@@ -23,7 +23,7 @@ std::vector<Nic> with_dead(std::vector<Nic> found, const std::vector<Nic>& befor
 
 }  // namespace
 
-Host::Host() : settings(Settings::read()), nics(find_nics(settings)), shown(nics), door(*this) {
+Host::Host() : settings(Settings::read()), nics(find_nics(settings)), shown(nics), acceptor(*this) {
   if (nics.empty())
     throw std::runtime_error("no NIC is up, has an address and is chosen by CWSNAP_NET_IFNAME=" +
                              settings.interfaces);
@@ -31,15 +31,15 @@ Host::Host() : settings(Settings::read()), nics(find_nics(settings)), shown(nics
   std::string failure;
   loop.call([&] {
     try {
-      door.open();
-      news_ = std::make_unique<NicNews>(loop, [this](unsigned index, const Address* address, bool usable) {
+      acceptor.open();
+      nic_monitor_ = std::make_unique<NicMonitor>(loop, [this](unsigned index, const Address* address, bool usable) {
         nic_changed(index, address, usable);
       });
       control_ = std::make_unique<Control>(loop, "net", [this](const auto& line) { return answer(line); });
     } catch (const std::runtime_error& error) {
       failure = error.what();
-      if (news_) news_->close();
-      door.close();
+      if (nic_monitor_) nic_monitor_->close();
+      acceptor.close();
     }
   });
   if (!failure.empty()) {
@@ -55,8 +55,8 @@ Host::~Host() {
       remove(comm);
       delete comm;
     }
-    door.close();
-    news_->close();
+    acceptor.close();
+    nic_monitor_->close();
     control_->close();
   });
   loop.stop();
@@ -115,13 +115,13 @@ bool Host::tick(int64_t missed) {
   const int64_t now = now_ms();
   bool busy = false;
   for (Comm* comm : comms_) busy |= comm->tick(now, missed);
-  door.tick(now);
+  acceptor.tick(now);
   if (flow_ == Flow::Draining) {
     busy = true;
     const bool drained =
         std::all_of(comms_.begin(), comms_.end(), [](const Comm* one) { return one->drained(); });
     if (drained || now >= rest_at_) {
-      door.rest();  // first: a peer that got our Rest must hear nothing else
+      acceptor.rest();  // first: a peer that got our Rest must hear nothing else
       for (Comm* comm : comms_) comm->rest();
       flow_ = Flow::Resting;
     }
@@ -152,20 +152,20 @@ void Host::resume(const std::string& interfaces) {
                                std::to_string(found.size()));
     nics = found;
     settings.interfaces = changed.interfaces;
-    door.open();
+    acceptor.open();
   }
   flow_ = Flow::On;
   for (Comm* comm : comms_) comm->wake();
 }
 
-void Host::remap(const std::vector<Move>& moves) {
+void Host::remap(const std::vector<AddressChange>& moves) {
   for (Comm* comm : comms_) comm->remap(moves);
 }
 
 std::string Host::describe() const {
   const char* flow = flow_ == Flow::On ? "on" : flow_ == Flow::Draining ? "draining" : "at rest";
   std::string text =
-      "{\"flow\":\"" + std::string(flow) + "\",\"port\":" + std::to_string(door.port()) + ",\"nics\":[";
+      "{\"flow\":\"" + std::string(flow) + "\",\"port\":" + std::to_string(acceptor.port()) + ",\"nics\":[";
   for (const Nic& nic : nics)
     text += std::string(&nic == &nics[0] ? "" : ",") + "{\"nic\":\"" + nic.name + "\",\"address\":\"" +
             show(nic.address) + "\",\"carrier\":" + (nic.carrier ? "true" : "false") + "}";

@@ -44,9 +44,9 @@ struct Host {
   // std::runtime_error.
   void resume(const std::string& interfaces);
   // All at once: two hosts may have exchanged their addresses.
-  void remap(const std::vector<Move>& moves);
+  void remap(const std::vector<AddressChange>& moves);
 
-  Door door;
+  Acceptor acceptor;
 
  private:
   enum class Flow { On, Draining, Resting };
@@ -59,7 +59,7 @@ struct Host {
   std::set<Comm*> comms_;
   std::map<uint64_t, Receiver*> receivers_;           // by the random id that the sender chose
   std::deque<std::pair<uint64_t, uint64_t>> closed_;  // the last receivers, and what they had
-  std::unique_ptr<NicNews> news_;
+  std::unique_ptr<NicMonitor> nic_monitor_;
   std::unique_ptr<Control> control_;
   Flow flow_ = Flow::On;
   int64_t rest_at_ = 0;

@@ -1,5 +1,5 @@
-// One path to a peer over one pair of NICs. A communicator sees only this interface; TCP is the only kind so
-// far. docs/internals/net-plugin.md says how one over RDMA verbs would keep the same promises.
+// A lane is one path to a peer over one pair of NICs. A communicator sees only this interface; TCP is the only
+// kind so far. docs/internals/net-plugin.md says how one over RDMA verbs would keep the same promises.
 #pragma once
 
 #include "frame.h"
@@ -18,7 +18,7 @@ enum class Loss {
   Broken,   // it does not speak our protocol, or is not authorized
 };
 
-struct Load {
+struct OutgoingFrame {
   Frame frame;
   const uint8_t* body = nullptr;
 };
@@ -32,8 +32,8 @@ class LaneUser {
   virtual uint8_t* place(Lane& lane, const Frame& frame, size_t done) = 0;
   // A frame is complete. `words` is the payload of anything but Data.
   virtual void arrived(Lane& lane, const Frame& frame, const uint8_t* words) = 0;
-  // The lane has room: what shall it carry next? False: nothing.
-  virtual bool next(Lane& lane, Load& load) = 0;
+  // Called when the lane has room. Sets `load` to the next frame to send, or returns false if there is none.
+  virtual bool next(Lane& lane, OutgoingFrame& load) = 0;
   virtual void connected(Lane& lane) = 0;
   virtual void lost(Lane& lane, Loss loss) = 0;
 };

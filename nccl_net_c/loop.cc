@@ -50,10 +50,10 @@ int64_t now_us() {
 void Loop::start(std::function<bool(int64_t)> tick) {
   static const int registered = pthread_atfork(nullptr, nullptr, close_in_child);
   epoll_ = epoll_create1(EPOLL_CLOEXEC);
-  bell_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-  if (registered || epoll_ < 0 || bell_ < 0) throw std::runtime_error("no descriptors are left");
+  wake_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+  if (registered || epoll_ < 0 || wake_fd_ < 0) throw std::runtime_error("no descriptors are left");
   mark(epoll_, true);
-  watch(bell_, EPOLLIN, nullptr);
+  watch(wake_fd_, EPOLLIN, nullptr);
   tick_ = std::move(tick);
   ending_ = false;
   // Signals are for the job's threads: here one would interrupt nothing that waits for it.
@@ -68,7 +68,7 @@ void Loop::start(std::function<bool(int64_t)> tick) {
 void Loop::stop() {
   post([this] { ending_ = true; });
   thread_.join();
-  close(bell_);
+  close(wake_fd_);
   mark(epoll_, false);
   ::close(epoll_);
 }
@@ -83,7 +83,7 @@ void Loop::post(std::function<void()> work) {
   if (first) {
     const uint64_t one = 1;
     // Fails only if the counter is full, and then a wakeup is already pending.
-    [[maybe_unused]] const ssize_t written = write(bell_, &one, sizeof one);
+    [[maybe_unused]] const ssize_t written = write(wake_fd_, &one, sizeof one);
   }
 }
 
@@ -116,7 +116,7 @@ void Loop::close(int fd) {
   // A forked child that has not yet closed its copy would keep it watched.
   epoll_ctl(epoll_, EPOLL_CTL_DEL, fd, nullptr);
   mark(fd, false);
-  unheard_.erase(fd);
+  paused_listeners_.erase(fd);
   ::close(fd);
 }
 
@@ -125,14 +125,14 @@ int Loop::accept(int fd, int flags, Watcher* watcher) {
   if (found < 0 && errno != EAGAIN && errno != EINTR && errno != ECONNABORTED) {
     // It stays ready: we would be called again at once, forever.
     change(fd, 0, watcher);
-    unheard_[fd] = watcher;
+    paused_listeners_[fd] = watcher;
   }
   return found;
 }
 
 void Loop::work() {
   uint64_t rings;
-  [[maybe_unused]] const ssize_t got = read(bell_, &rings, sizeof rings);
+  [[maybe_unused]] const ssize_t got = read(wake_fd_, &rings, sizeof rings);
   std::vector<std::function<void()>> posted;
   {
     const std::lock_guard lock(mutex_);
@@ -158,8 +158,8 @@ void Loop::run() {
     retired_.clear();
     const int64_t now = now_ms();
     if (now - ticked >= kBusyTick) {
-      for (const auto& [fd, watcher] : unheard_) change(fd, EPOLLIN, watcher);
-      unheard_.clear();
+      for (const auto& [fd, watcher] : paused_listeners_) change(fd, EPOLLIN, watcher);
+      paused_listeners_.clear();
       busy = tick_(now - last > kStall + kIdleTick ? now - last : 0);
       ticked = now;
     } else if (rung) {

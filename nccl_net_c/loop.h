@@ -1,4 +1,5 @@
-// The one thread that moves bytes. Everything but requests belongs to it: other threads post work to it.
+// The event loop, in one thread that does all I/O. It owns everything but requests; other threads post work to
+// it.
 #pragma once
 
 #include <condition_variable>
@@ -50,14 +51,14 @@ class Loop {
   void work();
 
   int epoll_ = -1;
-  int bell_ = -1;
+  int wake_fd_ = -1;
   std::function<bool(int64_t)> tick_;
   std::thread thread_;
   std::mutex mutex_;
   std::vector<std::function<void()>> posted_;
   bool ending_ = false;
   std::vector<std::unique_ptr<Watcher>> retired_;
-  std::map<int, Watcher*> unheard_;
+  std::map<int, Watcher*> paused_listeners_;
 };
 
 }  // namespace cwsnap

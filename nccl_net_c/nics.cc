@@ -127,7 +127,7 @@ std::vector<Nic> find_nics(const Settings& settings) {
   return found;
 }
 
-NicNews::NicNews(Loop& loop, Changed changed)
+NicMonitor::NicMonitor(Loop& loop, Changed changed)
     : loop_(loop),
       fd_(socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC | SOCK_NONBLOCK, NETLINK_ROUTE)),
       changed_(std::move(changed)) {
@@ -143,12 +143,12 @@ NicNews::NicNews(Loop& loop, Changed changed)
   loop_.watch(fd_, EPOLLIN, this);
 }
 
-void NicNews::close() {
+void NicMonitor::close() {
   if (fd_ >= 0) loop_.close(fd_);
   fd_ = -1;
 }
 
-void NicNews::ready(uint32_t) {
+void NicMonitor::ready(uint32_t) {
   alignas(nlmsghdr) char buffer[16384];
   for (ssize_t size; (size = recv(fd_, buffer, sizeof buffer, 0)) > 0;) {
     auto left = static_cast<unsigned>(size);

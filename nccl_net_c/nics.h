@@ -1,4 +1,4 @@
-// The NICs of this host that carry traffic, and their link events.
+// Finds the NICs of this host that carry traffic, and watches their links and addresses.
 #pragma once
 
 #include <netinet/in.h>
@@ -41,12 +41,12 @@ struct Nic {
 std::vector<Nic> find_nics(const Settings& settings);
 
 // Receives the kernel's link and address events.
-class NicNews : public Watcher {
+class NicMonitor : public Watcher {
  public:
   // Called with a NIC's ifindex, the address that changed (null for the link itself), and whether it is
   // usable now.
   using Changed = std::function<void(unsigned index, const Address* address, bool usable)>;
-  NicNews(Loop& loop, Changed changed);
+  NicMonitor(Loop& loop, Changed changed);
   void close();
   void ready(uint32_t events) override;
 

@@ -12,8 +12,8 @@ constexpr int64_t kAskEach = 500;  // ms
 
 bool sound(const Frame& frame) {
   if (frame.total > abi::kMostBytes || !frame.chunk || frame.chunk > kMostChunk) return false;
-  if (frame.kind == Kind::Offer) return true;
-  return frame.kind == Kind::Data && frame.offset % frame.chunk == 0 &&
+  if (frame.kind == FrameKind::Offer) return true;
+  return frame.kind == FrameKind::Data && frame.offset % frame.chunk == 0 &&
          (frame.offset < frame.total || !frame.offset) &&
          frame.length == std::min<uint64_t>(frame.chunk, frame.total - frame.offset) &&
          (!frame.eager || frame.total <= frame.chunk);
@@ -24,14 +24,14 @@ bool sound(const Frame& frame) {
 void Receiver::join(std::unique_ptr<Lane> lane, const Address& address, uint16_t port) {
   remote_.addresses[lane->number] = address;
   remote_.port = port;
-  Way& way = ways_[lane->number];
-  if (way.lane) {
-    way.lane->drop();  // the peer has abandoned it
-    host.loop.retire(std::move(way.lane));
+  Path& path = paths_[lane->number];
+  if (path.lane) {
+    path.lane->drop();  // the peer has abandoned it
+    host.loop.retire(std::move(path.lane));
   }
   lane->user = this;
-  way.lane = std::move(lane);
-  opened(*way.lane);
+  path.lane = std::move(lane);
+  opened(*path.lane);
 }
 
 // No lane is open: the peer either exited or stopped trusting the link. Redialing is the peer's job, but we
@@ -39,14 +39,14 @@ void Receiver::join(std::unique_ptr<Lane> lane, const Address& address, uint16_t
 void Receiver::on_tick(int64_t now) {
   if (any_open() || !remote_.port || now - asked_at_ < kAskEach) return;
   // Retry where we were refused: it may be the only live link, and each refusal counts.
-  const bool answered = refused_at_ >= asked_at_ && ways_[asked_].lane;
+  const bool answered = refused_at_ >= asked_at_ && paths_[asked_].lane;
   asked_at_ = now;
-  if (Lane* lane = ways_[asked_].lane.get()) lane->drop();
+  if (Lane* lane = paths_[asked_].lane.get()) lane->drop();
   if (!answered) {
-    do asked_ = (asked_ + 1) % ways_.size();
-    while (!ways_[asked_].lane);
+    do asked_ = (asked_ + 1) % paths_.size();
+    while (!paths_[asked_].lane);
   }
-  Lane& lane = *ways_[asked_].lane;
+  Lane& lane = *paths_[asked_].lane;
   lane.dial(host.nics[lane.nic], lane.nic, remote_.addresses[asked_], remote_.port);
 }
 
@@ -58,17 +58,17 @@ void Receiver::receive(const std::vector<Buffer>& buffers) {
   match();
 }
 
-Receiver::Message* Receiver::find(uint64_t number) {
+Receiver::IncomingMessage* Receiver::find(uint64_t number) {
   const auto found = incoming_.find(number);
   return found == incoming_.end() ? nullptr : &found->second;
 }
 
-Receiver::Message* Receiver::learn(const Frame& frame) {
+Receiver::IncomingMessage* Receiver::learn(const Frame& frame) {
   if (frame.message < complete_below_) return nullptr;
-  if (Message* known = find(frame.message)) return known;
+  if (IncomingMessage* known = find(frame.message)) return known;
   const size_t chunk = frame.chunk;
   const size_t count = std::max<size_t>(1, (frame.total + chunk - 1) / chunk);
-  Message message{};
+  IncomingMessage message{};
   message.tag = frame.tag;
   message.total = frame.total;
   message.chunk = chunk;
@@ -84,7 +84,7 @@ Receiver::Message* Receiver::learn(const Frame& frame) {
 
 void Receiver::match() {
   for (auto number = unmatched_.begin(); number != unmatched_.end() && !buffers_.empty();) {
-    Message& message = *find(*number);
+    IncomingMessage& message = *find(*number);
     const auto buffer = std::find_if(buffers_.begin(), buffers_.end(),
                                      [&](const Buffer& one) { return one.tag == message.tag; });
     if (buffer == buffers_.end()) {
@@ -115,7 +115,7 @@ void Receiver::match() {
 
 void Receiver::grant(uint64_t number) {
   Frame frame;
-  frame.kind = Kind::Grant;
+  frame.kind = FrameKind::Grant;
   frame.message = number;
   if (Lane* lane = any_open()) lane->say(frame);  // else the peer offers again
 }
@@ -130,14 +130,14 @@ void Receiver::on_lost(Lane&) {
 // -- Payload ----------------------------------------------------------------------------------------
 
 // The message that a valid Data frame belongs to; null if it is long complete or does not match.
-Receiver::Message* Receiver::carried(const Frame& frame) {
-  Message* message = frame.eager ? learn(frame) : find(frame.message);
+Receiver::IncomingMessage* Receiver::carried(const Frame& frame) {
+  IncomingMessage* message = frame.eager ? learn(frame) : find(frame.message);
   return message && message->total == frame.total && message->chunk == frame.chunk ? message : nullptr;
 }
 
 uint8_t* Receiver::place(Lane&, const Frame& frame, size_t done) {
   if (!sound(frame)) return nullptr;
-  Message* message = carried(frame);
+  IncomingMessage* message = carried(frame);
   if (!message || message->has[frame.offset / message->chunk]) return nullptr;
   if (message->matched && message->early.empty()) return message->buffer.data + frame.offset + done;
   if (!message->eager) return nullptr;
@@ -147,7 +147,7 @@ uint8_t* Receiver::place(Lane&, const Frame& frame, size_t done) {
 
 void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
   if (common(lane, frame)) return;
-  if (frame.kind == Kind::Greeting && !lane.open) {
+  if (frame.kind == FrameKind::Greeting && !lane.open) {
     // The peer's process is running and not quiesced. If it still had this communicator, it would soon dial.
     peer_rests_ = false;
     lane.drop();
@@ -157,8 +157,8 @@ void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
     lane.drop();
     return lost(lane, Loss::Broken);
   }
-  if (frame.kind == Kind::Offer) {
-    const Message* known = find(frame.message);
+  if (frame.kind == FrameKind::Offer) {
+    const IncomingMessage* known = find(frame.message);
     if (!known) {
       learn(frame);
     } else if (known->matched) {
@@ -166,14 +166,14 @@ void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
     }
     return;
   }
-  Message* message = carried(frame);
+  IncomingMessage* message = carried(frame);
   if (error()) return;  // it was too large for its buffer
   if (!message) return acknowledge(lane.number, frame.message, frame.offset);
   const size_t index = frame.offset / message->chunk;
   if (!message->has[index]) {
     message->has[index] = true;
     --message->left;
-    ways_[lane.number].bytes += frame.length;
+    paths_[lane.number].bytes += frame.length;
   }
   if (!message->eager) acknowledge(lane.number, frame.message, frame.offset);
   message->owed |= uint64_t{message->eager} << lane.number;
@@ -183,7 +183,7 @@ void Receiver::arrived(Lane& lane, const Frame& frame, const uint8_t*) {
   }
 }
 
-void Receiver::deliver(uint64_t number, Message& message) {
+void Receiver::deliver(uint64_t number, IncomingMessage& message) {
   if (!message.early.empty()) std::memcpy(message.buffer.data, message.early.data(), message.total);
   for (size_t lane = 0; lane < kMostLanes; ++lane)
     if (message.owed >> lane & 1) acknowledge(lane, number, 0);
@@ -198,11 +198,11 @@ void Receiver::deliver(uint64_t number, Message& message) {
 
 void Receiver::acknowledge(size_t carrier, uint64_t message, uint64_t offset) {
   Frame frame;
-  frame.kind = Kind::Ack;
+  frame.kind = FrameKind::Ack;
   frame.lane = static_cast<uint8_t>(carrier);
   frame.message = message;
   frame.offset = offset;
-  Lane* lane = ways_[carrier].lane && ways_[carrier].lane->open ? ways_[carrier].lane.get() : any_open();
+  Lane* lane = paths_[carrier].lane && paths_[carrier].lane->open ? paths_[carrier].lane.get() : any_open();
   if (lane) lane->say(frame);  // else the peer sends it again
 }
 

@@ -12,7 +12,7 @@ class Receiver : public Comm {
  public:
   Receiver(Host& host, uint64_t id, int device)
       : Comm(host, id, device, {0, std::vector<Address>(kMostLanes)}) {
-    ways_.resize(kMostLanes);
+    paths_.resize(kMostLanes);
   }
   ~Receiver() override { bye(); }
 
@@ -34,11 +34,11 @@ class Receiver : public Comm {
 
   uint8_t* place(Lane& lane, const Frame& frame, size_t done) override;
   void arrived(Lane& lane, const Frame& frame, const uint8_t* words) override;
-  bool next(Lane&, Load&) override { return false; }
+  bool next(Lane&, OutgoingFrame&) override { return false; }
   void connected(Lane&) override {}
 
  private:
-  struct Message {
+  struct IncomingMessage {
     int tag;
     size_t total, chunk;
     bool eager;
@@ -53,11 +53,11 @@ class Receiver : public Comm {
   void on_lost(Lane&) override;
   void on_tick(int64_t now) override;
 
-  Message* learn(const Frame& frame);
-  Message* find(uint64_t number);
-  Message* carried(const Frame& frame);
+  IncomingMessage* learn(const Frame& frame);
+  IncomingMessage* find(uint64_t number);
+  IncomingMessage* carried(const Frame& frame);
   void match();
-  void deliver(uint64_t number, Message& message);
+  void deliver(uint64_t number, IncomingMessage& message);
   void acknowledge(size_t lane, uint64_t message, uint64_t offset);
   void grant(uint64_t number);
 
@@ -65,7 +65,7 @@ class Receiver : public Comm {
   int64_t asked_at_ = 0;
 
   std::deque<Buffer> buffers_;            // not yet matched, as posted
-  std::map<uint64_t, Message> incoming_;  // incomplete, or after an incomplete one
+  std::map<uint64_t, IncomingMessage> incoming_;  // incomplete, or after an incomplete one
   uint64_t complete_below_ = 0;
   uint64_t known_below_ = 0;
   std::deque<uint64_t> unmatched_;  // numbers below known_below_

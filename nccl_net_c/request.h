@@ -9,7 +9,7 @@
 namespace cwsnap {
 
 struct Request {
-  enum State : int { Free, Pending, Done };
+  enum RequestState : int { Free, Pending, Done };
   std::atomic<int> state{Free};
   // Written by the requesting thread before the request is handed over, by the other one until it is done.
   int result = abi::kSuccess;

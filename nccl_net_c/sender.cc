@@ -21,10 +21,10 @@ constexpr int64_t kLeastPause = 50, kMostPause = 300;  // ms between two dials
 Sender::Sender(Host& host, uint64_t id, int device, uint64_t listener, Remote remote)
     : Comm(host, id, device, std::move(remote)), listener_(listener) {
   const size_t count = std::max(host.nics.size(), remote_.addresses.size()) * host.settings.lanes_per_nic;
-  ways_.resize(std::min<size_t>(count, kMostLanes));
-  traffic_.resize(ways_.size());
-  for (size_t i = 0; i < ways_.size(); ++i) {
-    ways_[i].lane = std::make_unique<TcpLane>(host.loop, host.settings, i, this);
+  paths_.resize(std::min<size_t>(count, kMostLanes));
+  traffic_.resize(paths_.size());
+  for (size_t i = 0; i < paths_.size(); ++i) {
+    paths_[i].lane = std::make_unique<TcpLane>(host.loop, host.settings, i, this);
     dial(i);
   }
 }
@@ -33,7 +33,7 @@ Sender::Sender(Host& host, uint64_t id, int device, uint64_t listener, Remote re
 
 void Sender::dial(size_t number) {
   Traffic& traffic = traffic_[number];
-  Lane& lane = *ways_[number].lane;
+  Lane& lane = *paths_[number].lane;
   const int nic = static_cast<int>(number % host.nics.size());
   const int64_t now = now_ms();
   traffic.dialled = now;
@@ -66,15 +66,15 @@ void Sender::on_lost(Lane& lane) {
   traffic.under_way = 0;
   // An offer, or the answer to it, may have been lost with the lane.
   if (flow_ == Flow::Resting) return;
-  for (const Message& message : messages_)
+  for (const OutgoingMessage& message : messages_)
     if (!message.eager && !message.granted) offer(message);
   pull_all();
 }
 
 void Sender::on_nic_usable(int nic) {
-  for (size_t i = 0; i < ways_.size(); ++i)
-    if (static_cast<int>(i % host.nics.size()) == nic && !ways_[i].lane->open) {
-      ways_[i].lane->drop();
+  for (size_t i = 0; i < paths_.size(); ++i)
+    if (static_cast<int>(i % host.nics.size()) == nic && !paths_[i].lane->open) {
+      paths_[i].lane->drop();
       traffic_[i].failures = 0;
       dial(i);
     }
@@ -82,8 +82,8 @@ void Sender::on_nic_usable(int nic) {
 
 void Sender::on_tick(int64_t now) {
   if (gone_at_ && !established() && now - gone_at_ > kWelcomePatience) return fail(abi::kRemoteError);
-  for (size_t i = 0; i < ways_.size(); ++i) {
-    Lane& lane = *ways_[i].lane;
+  for (size_t i = 0; i < paths_.size(); ++i) {
+    Lane& lane = *paths_[i].lane;
     Traffic& traffic = traffic_[i];
     if (lane.open) continue;
     if (lane.alive()) {
@@ -110,7 +110,7 @@ void Sender::send(const void* data, size_t size, int tag, Request* request) {
   const bool eager = size <= host.settings.eager && eager_bytes_ + size <= kMostEager;
   messages_.push_back({next_message_++, tag, static_cast<const uint8_t*>(data), size, chunk, request, eager,
                        eager, std::vector<bool>(count), count});
-  const Message& message = messages_.back();
+  const OutgoingMessage& message = messages_.back();
   if (eager) {
     eager_bytes_ += size;
     queue_.push_back({message.number, 0});
@@ -120,9 +120,9 @@ void Sender::send(const void* data, size_t size, int tag, Request* request) {
   }
 }
 
-void Sender::offer(const Message& message) {
+void Sender::offer(const OutgoingMessage& message) {
   Frame frame;
-  frame.kind = Kind::Offer;
+  frame.kind = FrameKind::Offer;
   frame.message = message.number;
   frame.total = message.size;
   frame.tag = message.tag;
@@ -130,19 +130,19 @@ void Sender::offer(const Message& message) {
   if (Lane* lane = any_open()) lane->say(frame);  // else when a lane opens
 }
 
-Sender::Message* Sender::find(uint64_t number) {
+Sender::OutgoingMessage* Sender::find(uint64_t number) {
   if (messages_.empty() || number < messages_.front().number || number >= next_message_) return nullptr;
-  Message& message = messages_[number - messages_.front().number];
+  OutgoingMessage& message = messages_[number - messages_.front().number];
   return message.left ? &message : nullptr;
 }
 
 bool Sender::missing(const Piece& piece) {
-  const Message* message = find(piece.message);
+  const OutgoingMessage* message = find(piece.message);
   return message && !message->has[piece.offset / message->chunk];
 }
 
 void Sender::granted(uint64_t number) {
-  Message* message = find(number);
+  OutgoingMessage* message = find(number);
   if (!message || message->granted) return;
   message->granted = true;
   for (size_t i = 0; i < message->has.size(); ++i) queue_.push_back({number, i * message->chunk});
@@ -154,21 +154,21 @@ void Sender::acknowledged(const Frame& frame) {
   if (frame.lane < traffic_.size()) {
     Traffic& traffic = traffic_[frame.lane];
     const auto flight = std::find_if(traffic.flights.begin(), traffic.flights.end(),
-                                     [&](const Flight& one) { return one.piece == piece; });
+                                     [&](const ChunkInFlight& one) { return one.piece == piece; });
     if (flight != traffic.flights.end()) {
       if (flight->bytes) {
         const int64_t now = now_us();
         adapt(traffic, flight->bytes, now - flight->since);
-        ways_[frame.lane].waits.add(flight->since, now, flight->bytes);
+        paths_[frame.lane].waits.add(flight->since, now, flight->bytes);
       }
       traffic.under_way -= flight->bytes;
       traffic.flights.erase(flight);
     }
   }
-  Message* message = find(piece.message);
+  OutgoingMessage* message = find(piece.message);
   if (message && (piece.offset < message->size || !piece.offset) && missing(piece)) {
     message->has[piece.offset / message->chunk] = true;
-    ways_[frame.lane % ways_.size()].bytes += std::min(message->chunk, message->size - piece.offset);
+    paths_[frame.lane % paths_.size()].bytes += std::min(message->chunk, message->size - piece.offset);
     if (!--message->left) complete(*message);
   }
   pull_all();
@@ -193,9 +193,9 @@ void Sender::adapt(Traffic& traffic, size_t bytes, int64_t took) const {
   }
 }
 
-void Sender::complete(Message& message) {
+void Sender::complete(OutgoingMessage& message) {
   message.left = 0;
-  for (Way& way : ways_) way.lane->forget(message.number);
+  for (Path& path : paths_) path.lane->forget(message.number);
   if (message.eager) eager_bytes_ -= message.size;
   message.request->sizes[0] = static_cast<int>(message.size);
   message.request->finish(abi::kSuccess);
@@ -212,10 +212,10 @@ void Sender::pull_all() {
   bool carried = false;
   do {
     taken_ = 0;
-    for (size_t i = 0; i < ways_.size(); ++i) {
-      const size_t number = (first_ + i) % ways_.size();
+    for (size_t i = 0; i < paths_.size(); ++i) {
+      const size_t number = (first_ + i) % paths_.size();
       turn_ = 1;
-      if (ways_[number].lane->open) ways_[number].lane->pull();
+      if (paths_[number].lane->open) paths_[number].lane->pull();
     }
     turn_ = kNoTurns;
     carried |= taken_ != 0;
@@ -229,15 +229,15 @@ bool Sender::drained() const {
 
 bool Sender::stands_by(const Lane& lane) const {
   if (!host.settings.primary_only || lane.nic == device) return false;
-  return std::any_of(ways_.begin(), ways_.end(),
-                     [&](const Way& way) { return way.lane->open && way.lane->nic == device; });
+  return std::any_of(paths_.begin(), paths_.end(),
+                     [&](const Path& path) { return path.lane->open && path.lane->nic == device; });
 }
 
 // Resend what another lane should have delivered by now: a slow link must not hold up a message.
 bool Sender::steal(size_t thief, Piece& piece) {
-  Flight* oldest = nullptr;
+  ChunkInFlight* oldest = nullptr;
   for (size_t i = 0; i < traffic_.size(); ++i)
-    for (Flight& flight : traffic_[i].flights)
+    for (ChunkInFlight& flight : traffic_[i].flights)
       if (i != thief && !flight.twin && (!oldest || flight.since < oldest->since) && missing(flight.piece))
         oldest = &flight;
   if (!oldest || now_us() - oldest->since < kLate) return false;
@@ -246,7 +246,7 @@ bool Sender::steal(size_t thief, Piece& piece) {
   return true;
 }
 
-bool Sender::next(Lane& lane, Load& load) {
+bool Sender::next(Lane& lane, OutgoingFrame& load) {
   Traffic& traffic = traffic_[lane.number];
   if (!turn_ || flow_ != Flow::On ||
       (traffic.under_way && traffic.under_way + host.settings.chunk > traffic.window) || stands_by(lane))
@@ -262,8 +262,8 @@ bool Sender::next(Lane& lane, Load& load) {
   } else {
     return false;
   }
-  const Message& message = *find(piece.message);
-  load.frame.kind = Kind::Data;
+  const OutgoingMessage& message = *find(piece.message);
+  load.frame.kind = FrameKind::Data;
   load.frame.lane = lane.number;
   load.frame.eager = message.eager;
   load.frame.length = std::min(message.chunk, message.size - piece.offset);
@@ -286,40 +286,40 @@ void Sender::arrived(Lane& lane, const Frame& frame, const uint8_t* words) {
   if (common(lane, frame)) return;
   Traffic& traffic = traffic_[lane.number];
   switch (frame.kind) {
-    case Kind::Greeting: {
+    case FrameKind::Greeting: {
       if (frame.length != kNonceBytes) break;
       uint8_t answer[kMostWords];
       fill_random(answer, kNonceBytes);
-      const Introduction who{id, listener_, lane.generation, lane.number};
+      const HandshakeIdentity who{id, listener_, lane.generation, lane.number};
       prove(host.settings.key, "hello", who, words, answer, answer + kNonceBytes);
       prove(host.settings.key, "welcome", who, words, answer, traffic.expected);
       Frame hello;
-      hello.kind = Kind::Hello;
+      hello.kind = FrameKind::Hello;
       hello.lane = lane.number;
       hello.length = sizeof answer;
       hello.message = id;
       hello.offset = listener_;
       hello.total = lane.generation;
-      hello.tag = host.door.port();
+      hello.tag = host.acceptor.port();
       return lane.say(hello, answer);
     }
-    case Kind::Welcome:
+    case FrameKind::Welcome:
       if (frame.length != kProofBytes || !same(words, traffic.expected)) break;
       traffic.opened_at = now_ms();
       opened(lane);
-      for (const Message& message : messages_)
+      for (const OutgoingMessage& message : messages_)
         if (!message.eager && !message.granted) offer(message);
       return pull_all();
-    case Kind::Gone:
+    case FrameKind::Gone:
       peer_has(frame.message);
       if (established()) return fail(abi::kRemoteError);
       // The peer may have accepted us over another lane, and closed already: its welcome is on the way.
       if (!gone_at_) gone_at_ = now_ms();
       lane.drop();
       return postpone(traffic);
-    case Kind::Grant:
+    case FrameKind::Grant:
       return granted(frame.message);
-    case Kind::Ack:
+    case FrameKind::Ack:
       return acknowledged(frame);
     default:
       break;

@@ -21,11 +21,11 @@ class Sender : public Comm {
 
   uint8_t* place(Lane&, const Frame&, size_t) override { return nullptr; }
   void arrived(Lane& lane, const Frame& frame, const uint8_t* words) override;
-  bool next(Lane& lane, Load& load) override;
+  bool next(Lane& lane, OutgoingFrame& load) override;
   void connected(Lane& lane) override;
 
  private:
-  struct Message {
+  struct OutgoingMessage {
     uint64_t number;
     int tag;
     const uint8_t* data;
@@ -39,14 +39,14 @@ class Sender : public Comm {
     uint64_t message, offset;
     bool operator==(const Piece& other) const { return message == other.message && offset == other.offset; }
   };
-  struct Flight {
+  struct ChunkInFlight {
     Piece piece;
     size_t bytes;
     int64_t since;  // microseconds
     bool twin;  // another lane carries it too
   };
   struct Traffic {
-    std::deque<Flight> flights;
+    std::deque<ChunkInFlight> flights;
     size_t under_way = 0, window = 0;
     int64_t least_took = 0;  // microseconds for a whole chunk; 0: not known
     int64_t dialled = 0, patience = 0, dial_at = 0, opened_at = 0;
@@ -61,20 +61,20 @@ class Sender : public Comm {
 
   void dial(size_t number);
   void postpone(Traffic& traffic);
-  void offer(const Message& message);
+  void offer(const OutgoingMessage& message);
   void granted(uint64_t number);
   void acknowledged(const Frame& frame);
   void adapt(Traffic& traffic, size_t bytes, int64_t took) const;
-  void complete(Message& message);
+  void complete(OutgoingMessage& message);
   void pull_all();
-  Message* find(uint64_t number);
+  OutgoingMessage* find(uint64_t number);
   bool missing(const Piece& piece);
   bool steal(size_t thief, Piece& piece);
   bool stands_by(const Lane& lane) const;
 
   const uint64_t listener_;  // the peer's listener for this communicator
   std::vector<Traffic> traffic_;
-  std::deque<Message> messages_;  // consecutive numbers; those in the middle may be complete
+  std::deque<OutgoingMessage> messages_;  // consecutive numbers; those in the middle may be complete
   uint64_t next_message_ = 0;
   std::deque<Piece> queue_;
   size_t eager_bytes_ = 0;

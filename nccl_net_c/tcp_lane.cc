@@ -101,7 +101,7 @@ void TcpLane::ready(uint32_t events) {
 }
 
 uint8_t* TcpLane::target() {
-  if (frame_.kind != Kind::Data) return words_ + got_;
+  if (frame_.kind != FrameKind::Data) return words_ + got_;
   uint8_t* place = user->place(*this, frame_, got_);
   return place ? place : nowhere;
 }
@@ -149,7 +149,7 @@ bool TcpLane::consume() {
       std::memcpy(&frame_, in_.data() + used, sizeof frame_);
       used += sizeof frame_;
       if (frame_.version != kProtocol ||
-          frame_.length > (frame_.kind == Kind::Data ? kMostChunk : kMostWords)) {
+          frame_.length > (frame_.kind == FrameKind::Data ? kMostChunk : kMostWords)) {
         end(Loss::Broken);
         return false;
       }
@@ -191,7 +191,7 @@ void TcpLane::flush() {
       out_.swap(later_);
       later_.clear();
       out_done_ = 0;
-      Load load;
+      OutgoingFrame load;
       if (open && user->next(*this, load)) {
         const auto* bytes = reinterpret_cast<const uint8_t*>(&load.frame);
         out_.insert(out_.end(), bytes, bytes + sizeof load.frame);

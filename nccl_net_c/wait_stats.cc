@@ -14,7 +14,7 @@ int64_t median(std::vector<int64_t> values) {
 
 }  // namespace
 
-std::string Waits::describe(int64_t since) const {
+std::string WaitStats::describe(int64_t since) const {
   const int64_t now = now_us();
   int64_t first = now, waited = 0;
   std::vector<int64_t> rates, times;

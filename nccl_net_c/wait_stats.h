@@ -9,7 +9,7 @@
 
 namespace cwsnap {
 
-class Waits {
+class WaitStats {
  public:
   void add(int64_t sent, int64_t acknowledged, size_t bytes) {
     const int64_t from = std::max(sent, last_);  // chunks in flight together wait together

@@ -13,7 +13,7 @@
 
 enum { PROTOCOL = 1 };
 
-void cw_say(const char *format, ...)
+void cw_log(const char *format, ...)
 {
 	char text[MESSAGE];
 	va_list ap;
@@ -24,7 +24,7 @@ void cw_say(const char *format, ...)
 	fprintf(stderr, "cw-standby: %s\n", text);
 }
 
-int cw_ask(const struct options *o, const char *request, int number)
+int cw_send_request(const struct options *o, const char *request, int number)
 {
 	struct sockaddr_un address = { .sun_family = AF_UNIX };
 	char message[MESSAGE];
@@ -47,14 +47,14 @@ int cw_ask(const struct options *o, const char *request, int number)
 	return failed ? -1 : fd;
 }
 
-void cw_tell(int fd, const char *word, int number)
+void cw_send(int fd, const char *word, int number)
 {
 	char message[32];
 
 	send(fd, message, (size_t)sprintf(message, "%s %d", word, number), MSG_NOSIGNAL | MSG_DONTWAIT);
 }
 
-char *cw_hear(int fd)
+char *cw_receive(int fd)
 {
 	static char message[MESSAGE + 1];
 
@@ -66,6 +66,6 @@ char *cw_hear(int fd)
 		return NULL;
 	message[size] = '\0';
 	if (!strncmp(message, "note ", 5))
-		cw_say("%s", message + 5);
+		cw_log("%s", message + 5);
 	return message;
 }

@@ -63,7 +63,7 @@ static const struct option known[] = {
 
 static _Noreturn void wrong(const char *what, const char *value)
 {
-	cw_say("%s%s\nFix: see `cw-standby --help`.", what, value);
+	cw_log("%s%s\nFix: see `cw-standby --help`.", what, value);
 	exit(EXIT_USAGE);
 }
 

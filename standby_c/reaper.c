@@ -1,4 +1,4 @@
-/* Ends a job with its standby where no pid namespace does (docs/internals/standby.md).
+/* Kills the job when its standby dies, in containers where no pid namespace does that (docs/internals/standby.md).
  *
  * A standby that is not pid 1 splits into two subreapers. Whichever outlives the other inherits all of the
  * job's processes, whatever their sessions, and kills them.

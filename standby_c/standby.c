@@ -1,7 +1,8 @@
-/* cw-standby: the front of a container's command (docs/internals/standby.md).
+/* cw-standby: wraps a container's command, and either starts it or waits for its restore (docs/internals/standby.md).
  *
  * The job is either our child, or the agent restores it beside us, below a cw-init that holds the other end
- * of our tether. Either way we pass signals on, reap, and exit with its status, without needing the agent.
+ * of our tether (a socket pair). Either way we pass signals on, reap, and exit with its status, without needing
+ * the agent.
  *
  * Invariant: the job runs once or not at all. The command starts only after the agent has recorded it, and a
  * restored job is killed when its tether closes.
@@ -52,7 +53,7 @@ static struct {
 
 static _Noreturn void fail(const char *what)
 {
-	cw_say("%s: %s. The job does not run.", what, strerror(errno));
+	cw_log("%s: %s. The job does not run.", what, strerror(errno));
 	exit(EXIT_ABORTED);
 }
 
@@ -102,7 +103,7 @@ static char *await(int agent, int milliseconds)
 
 	while (poll(ready, 2, milliseconds)) {
 		if (ready[0].revents)
-			return cw_hear(agent);
+			return cw_receive(agent);
 		int number = next_signal();
 		if (is_notice(number) && job.status != NO_STATUS)
 			continue; /* only the agent knows whether a take has just saved the job */
@@ -122,10 +123,10 @@ static _Noreturn void become_command(int gate)
 	if (setsid() < 0 || prctl(PR_SET_PDEATHSIG, SIGKILL) || read(gate, &go, 1) != 1)
 		_exit(EXIT_ABORTED);
 	if (!options.allow_io_uring && cw_deny_io_uring())
-		cw_say("warning: io_uring can't be denied (%s); a job that uses it can't be taken", strerror(errno));
+		cw_log("warning: io_uring can't be denied (%s); a job that uses it can't be taken", strerror(errno));
 	sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
 	execvp(options.command[0], options.command);
-	cw_say("%s could not be executed: %s", options.command[0], strerror(errno));
+	cw_log("%s could not be executed: %s", options.command[0], strerror(errno));
 	_exit(127);
 }
 
@@ -145,7 +146,7 @@ static int fork_held(void)
 }
 
 /* Obey the agent until there is a job, or it hangs up. Returns whether the command was started. */
-static int obey(int agent)
+static int follow_agent(int agent)
 {
 	int gate = -1, code;
 
@@ -153,14 +154,14 @@ static int obey(int agent)
 		if (sscanf(word, "refused %d", &code) == 1)
 			exit(code);
 		if (!strncmp(word, "restored ", 9)) {
-			cw_say("%s", word + 9);
+			cw_log("%s", word + 9);
 			return 0;
 		}
 		if (!strncmp(word, "env ", 4))
 			putenv(strdup(word + 4));
 		if (!strcmp(word, "fork")) {
 			gate = fork_held();
-			cw_tell(agent, "forked", job.child);
+			cw_send(agent, "forked", job.child);
 		}
 		if (!strcmp(word, "go") && write(gate, "", 1) == 1)
 			return !close(gate);
@@ -179,9 +180,9 @@ static int try_to_begin(void)
 
 	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether))
 		fail("socketpair");
-	int agent = cw_ask(&options, "begin", tether[1]);
+	int agent = cw_send_request(&options, "begin", tether[1]);
 	int error = agent < 0 ? errno : ECONNRESET;
-	int started = agent >= 0 && obey(agent);
+	int started = agent >= 0 && follow_agent(agent);
 	if (agent >= 0)
 		close(agent);
 	close(tether[1]);
@@ -208,9 +209,9 @@ static void begin(void)
 
 	for (int told = 0; !try_to_begin(); await(-1, RETRY_MS)) {
 		if (!told++)
-			cw_say("waiting for the agent at %s: %s", options.socket, strerror(errno));
+			cw_log("waiting for the agent at %s: %s", options.socket, strerror(errno));
 		if (now() > deadline) {
-			cw_say("no agent answers. The job was not started, because it may have a snapshot.\n"
+			cw_log("no agent answers. The job was not started, because it may have a snapshot.\n"
 			       "Fix: run `cw-snapshot agent --standby-dir DIR` on the node, and mount all of DIR.");
 			exit(EXIT_ABORTED);
 		}
@@ -222,12 +223,12 @@ static void pass_on(int number)
 	if (job.child)
 		kill(job.child, number);
 	else if (job.tether >= 0)
-		cw_tell(job.tether, "signal", number);
+		cw_send(job.tether, "signal", number);
 }
 
 static void read_tether(void)
 {
-	char *word = cw_hear(job.tether);
+	char *word = cw_receive(job.tether);
 	int code, number;
 
 	if (!word) {
@@ -246,15 +247,15 @@ static void retry_notice(const char *why)
 	notice.next_try = now() + RETRY_MS / 1e3;
 	notice.open = notice.next_try < notice.came + options.grace;
 	if (!notice.open)
-		cw_say("the job could not be saved within --grace: the agent at %s: %s", options.socket, why);
+		cw_log("the job could not be saved within --grace: the agent at %s: %s", options.socket, why);
 	else if (notice.tries == 1)
-		cw_say("the agent at %s: %s. Trying again while the grace lasts", options.socket, why);
+		cw_log("the agent at %s: %s. Trying again while the grace lasts", options.socket, why);
 }
 
 static void send_notice(void)
 {
 	notice.tries++;
-	notice.agent = cw_ask(&options, "notice", (int)(now() - notice.came));
+	notice.agent = cw_send_request(&options, "notice", (int)(now() - notice.came));
 	if (notice.agent < 0)
 		retry_notice(strerror(errno));
 }
@@ -262,7 +263,7 @@ static void send_notice(void)
 static void read_answer(void)
 {
 	static const char failed[] = "note the job could not be saved"; /* earlier agents send no `done` */
-	char *word = cw_hear(notice.agent);
+	char *word = cw_receive(notice.agent);
 
 	if (word && (!strcmp(word, "done") || !strncmp(word, failed, sizeof(failed) - 1)))
 		notice.open = 0;
@@ -275,7 +276,7 @@ static void read_answer(void)
 }
 
 /* Until the job has ended, and the agent has answered a notice that it got. */
-static void tend(void)
+static void supervise(void)
 {
 	int withheld = 0;
 
@@ -320,10 +321,10 @@ static int report_end(void)
 	double deadline = now() + RESTART_SECONDS;
 
 	for (int silent = 0, told = 0;; await(-1, RETRY_MS)) {
-		int agent = cw_ask(&options, "ended", job.status), heard = 0, answered = 0;
+		int agent = cw_send_request(&options, "ended", job.status), heard = 0, answered = 0;
 
 		if (agent < 0 && killed && !told++)
-			cw_say("waiting for the agent at %s, which knows whether the job was saved", options.socket);
+			cw_log("waiting for the agent at %s, which knows whether the job was saved", options.socket);
 		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1)
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
 		if (agent >= 0)
@@ -350,15 +351,15 @@ int main(int argc, char **argv)
 	if (getpid() != 1 && (front = cw_become_reaper(&set)) < 0)
 		fail("fork");
 	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
-		cw_say("warning: a job that holds this terminal can't be saved.\n"
+		cw_log("warning: a job that holds this terminal can't be saved.\n"
 		       "Fix: start the container without one (-t, --pty, `tty: true`).");
 	begin();
 	if (early_notice)
 		kill(getpid(), early_notice);
-	tend();
+	supervise();
 	if (job.status != NO_STATUS)
 		return report_end();
-	cw_say("the restore was cut off, or its cw-init was killed. The job does not run.\n"
+	cw_log("the restore was cut off, or its cw-init was killed. The job does not run.\n"
 	       "Fix: start the container again; `cw-snapshot status` on the node shows the restore.");
 	return EXIT_ABORTED;
 }

@@ -1,3 +1,4 @@
+/* The options of cw-standby, and the functions that its files share (docs/internals/standby.md). */
 #ifndef CW_STANDBY_H
 #define CW_STANDBY_H
 
@@ -24,16 +25,16 @@ struct options {
 /* Exits for wrong usage and for --help. */
 void cw_read_options(struct options *o, int argc, char **argv);
 
-__attribute__((format(printf, 1, 2))) void cw_say(const char *format, ...);
+__attribute__((format(printf, 1, 2))) void cw_log(const char *format, ...);
 
 /* Connect and send a request. Returns the connection, or -1 with errno. */
-int cw_ask(const struct options *o, const char *request, int number);
+int cw_send_request(const struct options *o, const char *request, int number);
 
 /* Send `WORD NUMBER`, if the other end is there and has room. */
-void cw_tell(int fd, const char *word, int number);
+void cw_send(int fd, const char *word, int number);
 
 /* The next message, valid until the next call; NULL at the end. Notes are printed, too. */
-char *cw_hear(int fd);
+char *cw_receive(int fd);
 
 /* Fork, and return in the child with the parent's pid, or -1. The parent passes on the blocked `signals`, and
  * exits as the child does. If the parent dies, the child gets SIGCHLD. */

@@ -1,3 +1,4 @@
+/* Converts between numbers and byte planes. */
 #ifndef CW_STORAGE_PLANES_H
 #define CW_STORAGE_PLANES_H
 

@@ -63,7 +63,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "clients without a key on one port": [acceptor.MAX_CLIENTS],
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
         "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
-        "handshakes at the net plugin's port": [in_c("nccl_net_c/acceptor.cc", "kMostGuests")],
+        "handshakes at the net plugin's port": [in_c("nccl_net_c/acceptor.cc", "kMaxHandshakes")],
         "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
         "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
         "pause": [defaults.pause_limit.total_seconds()],

@@ -21,7 +21,7 @@ union message {
 
 enum action { COUNT, DESTROY };
 
-struct search {
+struct socket_search {
 	const char *table;
 	unsigned states;
 	enum action action;
@@ -40,7 +40,7 @@ static void append(union message *message, int type, const void *data, size_t si
 	message->head.nlmsg_len += data ? NLA_ALIGN(attr->nla_len) : NLA_HDRLEN;
 }
 
-static int is_listed(const struct search *search, const struct inet_diag_msg *sock)
+static int is_listed(const struct socket_search *search, const struct inet_diag_msg *sock)
 {
 	const struct inet_diag_sockid *id = &sock->id;
 	int mapped = sock->idiag_family == AF_INET6 && !id->idiag_dst[0] && !id->idiag_dst[1] &&
@@ -78,7 +78,7 @@ static int request(int fd, unsigned short type, unsigned short flags, struct ine
 	return send(fd, &message, sizeof(message), 0) < 0 ? -1 : 0;
 }
 
-static int search_family(const struct search *search, unsigned char family)
+static int search_family(const struct socket_search *search, unsigned char family)
 {
 	struct inet_diag_req_v2 wanted = { .sdiag_family = family, .sdiag_protocol = IPPROTO_TCP, .idiag_states = search->states };
 	union message answer;
@@ -103,7 +103,7 @@ static int search_family(const struct search *search, unsigned char family)
 
 static int search_all(const char *table, unsigned states, enum action action)
 {
-	struct search search = {
+	struct socket_search search = {
 		.table = table,
 		.states = states,
 		.action = action,

@@ -1,5 +1,5 @@
-/* The TCP sockets that table `inet TABLE` lists in its sets conns4 and conns6, whose keys are
- * local address . port . remote address . port. All in the caller's network namespace. */
+/* Finds and destroys the TCP sockets that nftables table `inet TABLE` lists in its sets conns4 and conns6, whose
+ * keys are local address . port . remote address . port. All in the caller's network namespace. */
 #ifndef CW_CONNECTIONS_H
 #define CW_CONNECTIONS_H
 
@@ -7,7 +7,7 @@
  * CONFIG_INET_DIAG_DESTROY. */
 void cw_connections_end(const char *table);
 
-/* How many are closed but still have data or their FIN to deliver. */
+/* Returns how many are closed but still have data or their FIN to deliver. */
 int cw_connections_closing(const char *table);
 
 #endif

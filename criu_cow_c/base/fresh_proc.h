@@ -1,3 +1,4 @@
+/* Mounts a /proc that belongs to the caller's pid namespace. */
 #ifndef CW_FRESH_PROC_H
 #define CW_FRESH_PROC_H
 

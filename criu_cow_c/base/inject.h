@@ -1,4 +1,4 @@
-/* System calls run inside another, ptrace-stopped task.
+/* Runs system calls inside another, ptrace-stopped task.
  *
  * A call is started in one task and awaited later, so that slow calls (the clone
  * that copies page tables) of many tasks overlap. The task must be traced by the
@@ -6,7 +6,7 @@
  *
  * The stub in the task is `syscall; jmp .`: a task whose tracer dies right after
  * the call spins there and never runs its own code with wrong registers
- * (research: 11 of 36 kills in mid-injection were fatal with single-stepping).
+ * (measured: 11 of 36 kills in mid-injection were fatal with single-stepping).
  */
 #ifndef CW_INJECT_H
 #define CW_INJECT_H
@@ -30,7 +30,7 @@ struct cw_call {
 	int stage;
 };
 
-/* Registers `base` with the program counter at `stub` and the call's arguments, then let it run.
+/* Load the task with the registers `base`, the program counter `stub` and the call's arguments, and let it run.
  * Returns 0 or a negative errno. */
 int cw_call_start(struct cw_call *call, const struct user_regs_struct *base, uint64_t stub);
 
@@ -42,7 +42,7 @@ int cw_call_enter(struct cw_call *call);
  * Returns 0, -ESRCH if the task died (wanted for exit), or another negative errno. */
 int cw_call_wait(struct cw_call *call);
 
-/* Both of the above. The result of the call itself is call->ret. */
+/* Start the call and wait for it. The result of the call itself is call->ret. */
 int cw_call_run(struct cw_call *call, const struct user_regs_struct *base, uint64_t stub);
 
 /* Wait for the first stop of a task that was attached by PTRACE_O_TRACECLONE. */

@@ -1,4 +1,4 @@
-/* For libraries that are preloaded in front of others of ours. */
+/* Macros for a preloaded library that overrides a function and calls the next definition of it. */
 #ifndef CW_INTERPOSE_H
 #define CW_INTERPOSE_H
 
@@ -6,7 +6,7 @@
 
 #define EXPORTED __attribute__((visibility("default")))
 
-/* The function that ours of the same name hides. */
+/* The definition of `name` that our own one overrides. */
 #define NEXT(name)                                                  \
 	({                                                          \
 		static __typeof__(name) *next;                      \

@@ -1,7 +1,7 @@
 /* The shadow journal: a write-ahead record of the shadow maker's changes to each task, so that every task can
  * be repaired after a crash (docs/internals/shadow-journal.md).
  *
- * The file is mapped MAP_SHARED by the controller, which fills in the pids, and
+ * The file is mapped MAP_SHARED by the owner process, which fills in the pids, and
  * by the plugin inside criu, which fills in the rest. Little-endian; it never leaves its machine.
  */
 #ifndef CW_JOURNAL_H
@@ -15,7 +15,7 @@
 #define CW_JOURNAL_MAGIC   0x31304c4e524a5743ull /* "CWJRNL01" */
 #define CW_JOURNAL_VERSION 2u
 
-/* What the controller decided before it answered criu's post-dump callback. */
+/* What the owner process decided before it answered criu's post-dump callback. */
 enum cw_decision {
 	CW_DECISION_NONE = 0, /* no shadows: the dump was refused or has failed */
 	CW_DECISION_MAKE = 1,
@@ -41,9 +41,9 @@ enum cw_state {
 enum cw_step {
 	CW_STEP_NONE = 0,
 	CW_STEP_PREPARE = 1, /* registers, mask and text saved, stub written */
-	CW_STEP_MIDDLE = 2,  /* clone(CLONE_VM) of the middle */
+	CW_STEP_MIDDLE = 2,  /* clone(CLONE_VM) of the "middle": a short-lived parent for the shadow */
 	CW_STEP_SHADOW = 3,  /* clone of the shadow from the middle */
-	CW_STEP_DETACH = 4,  /* setsid, descriptors closed, parked */
+	CW_STEP_DETACH = 4,  /* setsid, descriptors closed, put in an idle loop */
 	CW_STEP_REAP = 5,    /* middle gone and waited for */
 	CW_STEP_RESTORE = 6, /* text, mask and registers restored */
 };

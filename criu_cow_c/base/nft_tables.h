@@ -1,6 +1,6 @@
 /* nftables over netlink: deleting the table with which criu locks connections. */
-#ifndef CW_TABLES_H
-#define CW_TABLES_H
+#ifndef CW_NFT_TABLES_H
+#define CW_NFT_TABLES_H
 
 /* Delete table `inet NAME` in the network namespace of this process. Returns 0, -ENOENT when there
  * is none, or another negative errno. */

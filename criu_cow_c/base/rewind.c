@@ -25,7 +25,7 @@
 /* Calls that have had no effect when they fail with EINTR, provided they wait indefinitely or until an
  * absolute time. Relative timeouts are excluded: each take would restart them, and a watchdog would never
  * fire. So are calls with their own signal mask: a signal that it unblocks must interrupt them. */
-static int waits_without_a_clock(const struct user_regs_struct *regs)
+static int has_no_relative_timeout(const struct user_regs_struct *regs)
 {
 	switch (regs->orig_rax) {
 	case SYS_epoll_wait: /* fs/eventpoll.c, ep_poll: EINTR only with no event */
@@ -52,7 +52,7 @@ int cw_may_enter_anew(const struct user_regs_struct *regs, uint16_t text)
 {
 	/* orig_rax is -1 when a handler has run, and outside of calls; with bit 30 it is an x32 call. */
 	return (long long)regs->rax == -EINTR && regs->cs == CS_64_BIT && text == SYSCALL_TEXT &&
-	       waits_without_a_clock(regs);
+	       has_no_relative_timeout(regs);
 }
 
 int cw_handler_may_run(uint64_t blocked, uint64_t caught)

@@ -165,7 +165,7 @@ int cw_tree(pid_t root, struct cw_pids *tree)
 	return err;
 }
 
-int cw_everybody(struct cw_pids *list)
+int cw_all_pids(struct cw_pids *list)
 {
 	DIR *proc = opendir("/proc");
 	int err = 0;

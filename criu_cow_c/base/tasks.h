@@ -1,4 +1,4 @@
-/* The process information that the guard reads from /proc. Pids are in the caller's namespace. */
+/* Reads process information and process trees from /proc. Pids are in the caller's namespace. */
 #ifndef CW_TASKS_H
 #define CW_TASKS_H
 
@@ -22,7 +22,7 @@ int cw_is(pid_t pid, uint64_t starttime);
 /* The pid that a process has in its own pid namespace, 0 when it is gone. */
 pid_t cw_ns_pid(pid_t pid);
 
-/* Who traces it, 0 for nobody. */
+/* The pid of the process's tracer, or 0 if it has none. */
 pid_t cw_tracer(pid_t pid);
 
 /* Inode of a link of /proc/PID, for example "ns/pid" or "exe"; 0 when it can't be read. */
@@ -37,10 +37,10 @@ int cw_pids_add(struct cw_pids *list, pid_t pid);
 int cw_pids_has(const struct cw_pids *list, pid_t pid);
 void cw_pids_free(struct cw_pids *list);
 
-/* The tree below root, parents before children. Returns 0 or -ENOMEM. */
+/* List root and its descendants, parents before children. Returns 0 or -ENOMEM. */
 int cw_tree(pid_t root, struct cw_pids *tree);
 
-/* Every process in /proc. */
-int cw_everybody(struct cw_pids *list);
+/* List every process in /proc. */
+int cw_all_pids(struct cw_pids *list);
 
 #endif

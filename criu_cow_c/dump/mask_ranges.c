@@ -77,7 +77,7 @@ static int load_maps(pid_t pid)
 	return 0;
 }
 
-int cw_mask_look(int fd)
+int cw_mask_load(int fd)
 {
 	int saved = errno;
 	pid_t pid = pagemap_owner(fd);

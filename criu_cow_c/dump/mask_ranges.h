@@ -1,4 +1,4 @@
-/* Which memory of the process that is being dumped is masked. */
+/* Decides which address ranges of the process that is being dumped are hidden from criu (mask.h). */
 #ifndef CW_MASK_RANGES_H
 #define CW_MASK_RANGES_H
 
@@ -7,7 +7,7 @@
 /* Inspect the process whose pagemap is behind fd. Returns 0, or -1 when fd is not another process's pagemap,
  * or its mappings can't be read. Then nothing is masked, which costs time but loses no page. errno is left
  * alone. */
-int cw_mask_look(int fd);
+int cw_mask_load(int fd);
 
 /* Whether every page from start to end is hidden from criu. */
 int cw_mask_covers(uint64_t start, uint64_t end);

@@ -53,7 +53,7 @@ __attribute__((visibility("default"))) ssize_t pread64(int fd, void *buffer, siz
 {
 	int whole = offset >= 0 && offset % ENTRY_BYTES == 0 && size % ENTRY_BYTES == 0;
 
-	if (whole && cw_active() && !cw_mask_look(fd))
+	if (whole && cw_active() && !cw_mask_load(fd))
 		return masked_read(fd, buffer, size, offset);
 	return syscall(SYS_pread64, fd, buffer, size, offset);
 }

@@ -1,5 +1,5 @@
 /* Preloaded into criu: PAGEMAP_SCAN of another process reports no page of a private
- * mapping, so criu writes none of them; the pages are carried by the shadow.
+ * mapping, so criu writes none of them; the take reads those pages from the shadow instead.
  *
  * Scans that ask for guard regions (criu 4.2+) pass unchanged: criu alone can restore those. It asks for them
  * by the category mask (criu/mem.c, collect_madv_guards). The return mask of its other scans names them too
@@ -86,7 +86,7 @@ __attribute__((visibility("default"))) int ioctl(int fd, unsigned long request, 
 			errno = ENOTTY;
 			return -1;
 		}
-		if (!guards && !cw_mask_look(fd))
+		if (!guards && !cw_mask_load(fd))
 			return masked_scan(fd, scan);
 		cw_mask_stats.passed++;
 	}

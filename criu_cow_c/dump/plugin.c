@@ -3,9 +3,9 @@
  * criu calls the exit hook after it has answered post-dump and right before it releases the tasks
  * (criu/cr-dump.c, cr_dump_finish): every thread is still seized with its own registers, so nothing can have
  * run or been signalled between skeleton and shadow. The hook is also called after a refused post-dump and
- * cannot detect that, so the controller leaves its decision in the journal first.
+ * cannot detect that, so the owner process leaves its decision in the journal first.
  *
- * The controller passes three inherited descriptors:
+ * The owner process passes three inherited descriptors:
  *   CW_COW_JOURNAL  the journal file
  *   CW_COW_VMFLAGS  the table of vmflags.h
  *   CW_COW_HOLD     a socket: the plugin writes 'H' when it holds the tasks because a

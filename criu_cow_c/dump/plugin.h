@@ -1,8 +1,8 @@
-/* What the rest of the library asks the plugin. */
+/* The criu plugin's state, for the rest of cw_cow.so, and criu's plugin interface. */
 #ifndef CW_PLUGIN_H
 #define CW_PLUGIN_H
 
-/* Whether the controller has accepted the dump, so that criu only has to release the job. */
+/* Whether the owner process has accepted the dump, so that criu only has to release the job. */
 int cw_dump_accepted(void);
 
 /* criu/include/criu-plugin.h, plugin interface 0.2.0. hooks[] is left empty and

@@ -124,7 +124,7 @@ static int prepare(struct cw_journal_entry *e)
 	return ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, stub) ? errno : 0;
 }
 
-static void put_back(struct cw_journal_entry *e)
+static void restore_task(struct cw_journal_entry *e)
 {
 	if (e->state == CW_STATE_DIRTY) {
 		/* A task killed meanwhile needs no repair. */
@@ -267,7 +267,7 @@ unsigned cw_shadows_make(struct cw_journal *j)
 	for (unsigned i = 0; i < n; i++) {
 		if (!work) {
 			fail(&j->entry[i], CW_STEP_PREPARE, ENOMEM);
-			put_back(&j->entry[i]);
+			restore_task(&j->entry[i]);
 			failed++;
 			continue;
 		}
@@ -343,7 +343,7 @@ unsigned cw_shadows_make(struct cw_journal *j)
 			fail(w->e, CW_STEP_DETACH, errno);
 			kill_shadow(w->e);
 		}
-		put_back(w->e);
+		restore_task(w->e);
 		failed += w->e->state != CW_STATE_SHADOWED;
 	}
 #undef FOR_EACH

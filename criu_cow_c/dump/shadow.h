@@ -10,7 +10,7 @@
  * stopped too. On return every living task has its own registers, signal mask and
  * text again and is still in that stop. Each entry is SHADOWED, and its shadow is
  * then: stopped (SIGSTOP), untraced, alone in its session, without descriptors, all
- * signals blocked, parked in a pause() loop on a page of its own, first in line for
+ * signals blocked, idle in a pause() loop on a page of its own, first in line for
  * the OOM killer, not a child of any task of the job; or FAILED with step and errno,
  * and nothing of it is left.
  *

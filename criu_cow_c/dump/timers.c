@@ -11,7 +11,7 @@
 #include <stdio.h>
 #include <sys/timerfd.h>
 
-void cw_settle_timer(const char *path)
+void cw_rearm_timer(const char *path)
 {
 	struct itimerspec left;
 	int fd, saved = errno;

@@ -93,7 +93,7 @@ int cw_make_smaps(int pid, const struct cw_vmflags_header *table)
 	return fd;
 }
 
-/* The controller's table, mapped at the first use. */
+/* The owner process's table, mapped at the first use. */
 static const struct cw_vmflags_header *passed_table(void)
 {
 	static const struct cw_vmflags_header *table;
@@ -150,7 +150,7 @@ __attribute__((visibility("default"))) int openat64(int dirfd, const char *path,
 		cw_vmflags_stats.real++;
 	}
 	if (cw_active())
-		cw_settle_timer(path);
+		cw_rearm_timer(path);
 	int fd = (int)syscall(SYS_openat, dirfd, path, flags, mode);
 	return fd >= 0 && cw_active() && cw_may_show_orphans(path) ? cw_show_orphans(pid_of_proc_dir(dirfd), path, fd) : fd;
 }

@@ -1,7 +1,7 @@
 /* Giving criu the list of a process's mappings without walking its page tables.
  *
  * criu reads /proc/PID/smaps only for the VmFlags lines, but the kernel walks all page tables to make it:
- * 10-20 ms per GiB of 4 KiB pages, inside the pause. The controller reads the flags before the stop and
+ * 10-20 ms per GiB of 4 KiB pages, inside the pause. The owner process reads the flags before the stop and
  * passes them as a table; here they are joined with /proc/PID/maps, which costs no walk. Flags that changed
  * meanwhile are corrected afterwards from the shadow's smaps (snapshot/memory/shadows/vm_flags.py), so the table is a
  * hint and never the last word.
@@ -37,7 +37,7 @@ struct cw_vmflags_stats {
 extern struct cw_vmflags_stats cw_vmflags_stats;
 
 /* A descriptor with the smaps of a process as far as criu needs it, or -1 when it can't be known
- * without a walk. `table` is what the controller passed. */
+ * without a walk. `table` is what the owner process passed. */
 int cw_make_smaps(int pid, const struct cw_vmflags_header *table);
 
 #endif

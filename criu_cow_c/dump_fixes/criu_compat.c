@@ -46,7 +46,7 @@ enum { MOST_PIDS = 1 << 22 }; /* linux/threads.h, PID_MAX_LIMIT */
 static enum __attribute__((packed)) { UNSEEN, SEEN, SAVED } threads[MOST_PIDS];
 
 /* criu reads a thread's registers before it runs anything there (compel/src/lib/infect.c, prepare_thread). */
-static int meet(int images, pid_t tid)
+static int save_sve_once(int images, pid_t tid)
 {
 	struct user_regs_struct regs;
 
@@ -77,7 +77,7 @@ __attribute__((visibility("default"))) long ptrace(enum __ptrace_request request
 	if (images < 0 || tid <= 0 || tid >= MOST_PIDS)
 		return cw_ptrace_pass_on(call);
 	/* Threads that appear after the dump are the shadow maker's. */
-	if (request == PTRACE_GETREGSET && threads[tid] == UNSEEN && !cw_dump_accepted() && meet(images, tid))
+	if (request == PTRACE_GETREGSET && threads[tid] == UNSEEN && !cw_dump_accepted() && save_sve_once(images, tid))
 		return -1;
 	/* criu ignores a failed detach. If it dies, the take fails and the guard repairs the job. */
 	if (request == PTRACE_DETACH && threads[tid] == SAVED && cw_sve_load(images, tid, tid) && errno != ESRCH)

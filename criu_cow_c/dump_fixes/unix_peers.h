@@ -1,4 +1,4 @@
-/* See unix_peers.c. */
+/* Records the peers of unix sockets, which are hidden from criu. unix_peers.c says why. */
 #ifndef CW_UNIX_PEERS_H
 #define CW_UNIX_PEERS_H
 

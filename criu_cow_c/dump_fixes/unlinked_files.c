@@ -3,7 +3,7 @@
  * criu would link it as link_remap.N into the folder of the deleted name and remove that link when the job
  * resumes (criu/files-reg.c, create_link_remap): no restore could find it, two dumps would want the same N,
  * and a criu that is killed leaves it. We skip the link and write its target to CW_COW_LINKS, and the
- * controller puts the file's remaining name into the images (snapshot/files/special/deleted_links.py).
+ * owner process puts the file's remaining name into the images (snapshot/files/special/deleted_links.py).
  */
 #define _GNU_SOURCE
 #include "../base/env.h"
@@ -27,7 +27,7 @@ static const char *number_in(const char *path)
 	return strncmp(name, LINK_NAME, sizeof(LINK_NAME) - 1) ? NULL : name + sizeof(LINK_NAME) - 1;
 }
 
-static int write_down(int notes, int file, const char *number)
+static int record_link(int notes, int file, const char *number)
 {
 	struct stat seen;
 	char line[160];
@@ -51,5 +51,5 @@ __attribute__((visibility("default"))) int linkat(int from, const char *path, in
 	const char *number = flags & AT_EMPTY_PATH ? number_in(name) : NULL;
 	int notes = number && cw_active() ? cw_env_fd("CW_COW_LINKS") : -1;
 
-	return notes >= 0 ? write_down(notes, from, number) : (int)syscall(SYS_linkat, from, path, to, name, flags);
+	return notes >= 0 ? record_link(notes, from, number) : (int)syscall(SYS_linkat, from, path, to, name, flags);
 }

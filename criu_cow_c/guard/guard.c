@@ -2,7 +2,7 @@
  *
  *   cw-guard --log FILE FOLDER    watch; started before the first SIGSTOP
  *   cw-guard --now FOLDER         the process has died, or criu has: repair now
- *   cw-guard --silence TABLE PID...  end the connections that a move has locked, without a packet
+ *   cw-guard --silence TABLE PID...  end the connections that a migration locked, without a packet
  *
  * FOLDER is the work folder of a take or restore. Its file `guard` records the operation's state
  * (docs/internals/guard.md). The operation removes the folder when it finishes, that file last. The guard
@@ -37,11 +37,12 @@
 
 enum { OK = 0, HARMED = 1, FAILED = 2 };
 
-/* The principal's fate. */
-enum fate { DONE, GONE, LATE, SILENT };
+/* What became of the owner process, the one that runs the take or restore. */
+enum owner_state { DONE, GONE, LATE, SILENT };
 
-/* How we watch it during an overlong pause. A brief stop may only mean that it is being traced. */
-enum { LOOK_MS = 50, STOPPED_MS = 200, SILENT_MS = 1000 };
+/* Timing of the checks on the owner process during an overlong pause. A brief stop may only mean that it is being
+ * traced. */
+enum { POLL_MS = 50, STOPPED_MS = 200, SILENT_MS = 1000 };
 
 static int64_t now_ms(void)
 {
@@ -63,40 +64,40 @@ struct silence {
 	int64_t looked, stopped, silent;
 };
 
-/* Whether the principal is unresponsive during an overlong pause. */
-static int does_nothing(const struct cw_plan *plan, struct silence *time)
+/* Whether the owner process is unresponsive during an overlong pause. */
+static int is_unresponsive(const struct cw_operation *op, struct silence *time)
 {
 	struct cw_stat stat;
 	int64_t now = now_ms(), passed = time->looked ? now - time->looked : 0;
 
 	time->looked = now;
-	if (passed > 2 * LOOK_MS)
-		passed = 2 * LOOK_MS;
+	if (passed > 2 * POLL_MS)
+		passed = 2 * POLL_MS;
 	time->silent += passed;
-	int stopped = !cw_stat(plan->principal.pid, &stat) && (stat.state == 'T' || stat.state == 't');
+	int stopped = !cw_stat(op->owner.pid, &stat) && (stat.state == 'T' || stat.state == 't');
 	time->stopped = stopped ? time->stopped + passed : 0;
 	/* With GPUs it waits for helpers that have limits of their own. */
-	return time->stopped >= STOPPED_MS || (time->silent >= SILENT_MS && !plan->gpus);
+	return time->stopped >= STOPPED_MS || (time->silent >= SILENT_MS && !op->gpus);
 }
 
-/* Wait until the principal exits, misses its deadline, or is unresponsive during an overlong pause. */
-static enum fate watch(const char *folder, struct cw_plan *plan)
+/* Wait until the owner process exits, misses its deadline, or is unresponsive during an overlong pause. */
+static enum owner_state watch(const char *folder, struct cw_operation *op)
 {
 	struct pollfd wait = { .fd = STDIN_FILENO, .events = POLLIN };
 	struct silence silence = { 0 };
 
 	for (;;) {
 		int64_t now = now_ms(), left = 60000;
-		if (plan->deadline_ms && now >= plan->deadline_ms)
+		if (op->deadline_ms && now >= op->deadline_ms)
 			return LATE;
-		if (plan->deadline_ms && plan->deadline_ms - now < left)
-			left = plan->deadline_ms - now;
-		if (plan->pause_ms && now < plan->pause_ms)
-			left = plan->pause_ms - now < left ? plan->pause_ms - now : left;
-		else if (plan->pause_ms && does_nothing(plan, &silence))
+		if (op->deadline_ms && op->deadline_ms - now < left)
+			left = op->deadline_ms - now;
+		if (op->pause_ms && now < op->pause_ms)
+			left = op->pause_ms - now < left ? op->pause_ms - now : left;
+		else if (op->pause_ms && is_unresponsive(op, &silence))
 			return SILENT;
-		else if (plan->pause_ms)
-			left = LOOK_MS;
+		else if (op->pause_ms)
+			left = POLL_MS;
 		int ready = poll(&wait, 1, (int)left);
 		if (ready < 0 && errno != EINTR)
 			return GONE;
@@ -106,40 +107,40 @@ static enum fate watch(const char *folder, struct cw_plan *plan)
 		/* A byte is a heartbeat, and may mean that the plan changed. */
 		int ended = read(STDIN_FILENO, &byte, 1) != 1;
 		memset(&silence, 0, sizeof(silence));
-		if (cw_plan_read(folder, plan) && errno == ENOENT)
+		if (cw_operation_read(folder, op) && errno == ENOENT)
 			return DONE;
 		if (ended)
 			return GONE;
 	}
 }
 
-static void end_principal(const struct cw_plan *plan)
+static void kill_owner(const struct cw_operation *op)
 {
-	/* No tree means that nothing has started. The principal was interrupted while starting us; wait for
+	/* No tree means that nothing has started. The owner process was interrupted while starting us; wait for
 	 * it to clean up. */
-	if (!plan->root.pid || !cw_is(plan->principal.pid, plan->principal.starttime))
+	if (!op->root.pid || !cw_is(op->owner.pid, op->owner.starttime))
 		return;
 	/* It must not wake up and assume that the job stayed paused. */
-	printf("ended %d, which did not let the job go on in time\n", plan->principal.pid);
-	kill(plan->principal.pid, SIGKILL);
-	while (cw_is(plan->principal.pid, plan->principal.starttime))
+	printf("ended %d, which did not let the job go on in time\n", op->owner.pid);
+	kill(op->owner.pid, SIGKILL);
+	while (cw_is(op->owner.pid, op->owner.starttime))
 		nap();
 }
 
-/* Cut the principal's connections to criu, which then aborts as if the principal had died. Returns 0 if the
- * principal may stay alive. */
-static int silence_principal(const struct cw_plan *plan)
+/* Cut the owner process's connections to criu, which then aborts as if the owner process had died. Returns 0 if the
+ * owner process may stay alive. */
+static int disconnect_owner(const struct cw_operation *op)
 {
-	int pidfd = (int)syscall(SYS_pidfd_open, plan->principal.pid, 0), failed = pidfd < 0;
+	int pidfd = (int)syscall(SYS_pidfd_open, op->owner.pid, 0), failed = pidfd < 0;
 
-	for (int i = 0; !failed && i < plan->sockets; i++) {
+	for (int i = 0; !failed && i < op->sockets; i++) {
 		struct stat stat;
-		int sock = (int)syscall(SYS_pidfd_getfd, pidfd, plan->socket[i].fd, 0);
+		int sock = (int)syscall(SYS_pidfd_getfd, pidfd, op->socket[i].fd, 0);
 		if (sock < 0) {
 			failed = errno != EBADF; /* it has closed it */
 			continue;
 		}
-		if (!fstat(sock, &stat) && stat.st_ino == plan->socket[i].inode)
+		if (!fstat(sock, &stat) && stat.st_ino == op->socket[i].inode)
 			shutdown(sock, SHUT_RDWR);
 		close(sock);
 	}
@@ -148,31 +149,31 @@ static int silence_principal(const struct cw_plan *plan)
 	return failed;
 }
 
-/* Take over the job from a stopped or hung principal. It may wake up at any moment and must know that it has
+/* Take over the job from a stopped or hung owner process. It may wake up at any moment and must know that it has
  * lost control. We notify it first, and it checks before each action on the job. */
-static void take_over(const struct cw_plan *plan, int told)
+static void take_over(const struct cw_operation *op, int told)
 {
 	static const char acted[] = "acted\n";
 
-	if (plan->gpus || write(told, acted, sizeof(acted) - 1) < 0 || silence_principal(plan)) {
-		end_principal(plan);
+	if (op->gpus || write(told, acted, sizeof(acted) - 1) < 0 || disconnect_owner(op)) {
+		kill_owner(op);
 		return;
 	}
-	printf("took the job from %d, which was stopped or hung in a pause that was too long\n", plan->principal.pid);
+	printf("took the job from %d, which was stopped or hung in a pause that was too long\n", op->owner.pid);
 }
 
 /* The criu that was started leads a process group. A stopped member cannot abort. */
-static int criu_lives(const struct cw_plan *plan)
+static int criu_lives(const struct cw_operation *op)
 {
 	struct cw_pids all = { 0 };
 	struct cw_stat stat;
 	int alive = 0;
 
-	if (!plan->criu.pid || cw_everybody(&all))
+	if (!op->criu.pid || cw_all_pids(&all))
 		return 0;
 	for (size_t i = 0; i < all.count; i++) {
-		if (cw_stat(all.pid[i], &stat) || stat.pgrp != plan->criu.pid || stat.state == 'Z' ||
-		    stat.state == 'X' || stat.starttime < plan->criu.starttime)
+		if (cw_stat(all.pid[i], &stat) || stat.pgrp != op->criu.pid || stat.state == 'Z' ||
+		    stat.state == 'X' || stat.starttime < op->criu.starttime)
 			continue;
 		alive = 1;
 		if (stat.state == 'T')
@@ -182,16 +183,16 @@ static int criu_lives(const struct cw_plan *plan)
 	return alive;
 }
 
-/* criu aborts by itself when its principal is gone. Returns whether it had to be killed. */
-static int wait_for_criu(const struct cw_plan *plan)
+/* criu aborts by itself when its owner process is gone. Returns whether it had to be killed. */
+static int wait_for_criu(const struct cw_operation *op)
 {
-	int64_t limit = now_ms() + plan->give_up_ms;
+	int64_t limit = now_ms() + op->give_up_ms;
 	int killed = 0;
 
-	while (criu_lives(plan)) {
+	while (criu_lives(op)) {
 		if (now_ms() > limit) {
 			killed = 1;
-			kill(-plan->criu.pid, SIGKILL);
+			kill(-op->criu.pid, SIGKILL);
 		}
 		nap();
 	}
@@ -200,36 +201,36 @@ static int wait_for_criu(const struct cw_plan *plan)
 	return killed;
 }
 
-static void delete_named(const struct cw_plan *plan, const char *name)
+static void delete_named(const struct cw_operation *op, const char *name)
 {
 	if (!name[0])
 		return;
-	if (plan->netns >= 0 && setns(plan->netns, CLONE_NEWNET)) {
+	if (op->netns >= 0 && setns(op->netns, CLONE_NEWNET)) {
 		printf("can't enter the job's network namespace: %s\n", strerror(errno));
 		return;
 	}
-	if (plan->restore && plan->lock_table[0])
+	if (op->restore && op->lock_table[0])
 		cw_connections_end(name); /* they would speak to peers that live on */
 	if (!cw_table_delete(name))
 		printf("deleted table inet %s\n", name);
 }
 
-static void delete_table(const struct cw_plan *plan, const char *id)
+static void delete_table(const struct cw_operation *op, const char *id)
 {
 	char name[64];
 
 	/* criu truncates the name to 31 characters, "inet " included (criu/netfilter.c, table[32]). */
 	snprintf(name, sizeof(name), "CRIU-%.21s", id);
 	if (id[0])
-		delete_named(plan, name);
+		delete_named(op, name);
 }
 
-static void let_go(const struct cw_plan *plan, const struct cw_pids *tree)
+static void resume_tree(const struct cw_operation *op, const struct cw_pids *tree)
 {
 	struct cw_stat stat;
 
 	for (size_t i = tree->count; i-- > 0;) {
-		if (cw_plan_stopped_before(plan, tree->pid[i]) || cw_stat(tree->pid[i], &stat))
+		if (cw_operation_stopped_before(op, tree->pid[i]) || cw_stat(tree->pid[i], &stat))
 			continue;
 		if (stat.state == 'T' && !kill(tree->pid[i], SIGCONT))
 			printf("continued %d\n", tree->pid[i]);
@@ -237,80 +238,80 @@ static void let_go(const struct cw_plan *plan, const struct cw_pids *tree)
 }
 
 /* Returns whether a task could not be repaired. */
-static int repair_from_journal(const struct cw_plan *plan, struct cw_pids *tree, int lives)
+static int repair_from_journal(const struct cw_operation *op, struct cw_pids *tree, int lives)
 {
 	struct cw_journal journal;
 
-	if (plan->journal < 0 || cw_journal_map(plan->journal, &journal))
+	if (op->journal < 0 || cw_journal_map(op->journal, &journal))
 		return 0; /* nothing was injected yet */
-	int harmed = cw_repair_tasks(&journal, plan->space, plan->criu.starttime, tree) < 0;
+	int harmed = cw_repair_tasks(&journal, op->space, op->criu.starttime, tree) < 0;
 	/* List the tree again, without the killed processes. */
 	tree->count = 0;
-	harmed |= lives && cw_plan_tree(plan, tree);
+	harmed |= lives && cw_operation_tree(op, tree);
 	journal.head->criu_run_id[sizeof(journal.head->criu_run_id) - 1] = 0;
-	if (!plan->went)
-		delete_table(plan, journal.head->criu_run_id);
+	if (!op->resumed)
+		delete_table(op, journal.head->criu_run_id);
 	cw_journal_unmap(&journal);
 	return harmed;
 }
 
-static int repair_take(const char *folder, struct cw_plan *plan)
+static int repair_take(const char *folder, struct cw_operation *op)
 {
 	struct cw_pids tree = { 0 };
-	int harmed = wait_for_criu(plan);
+	int harmed = wait_for_criu(op);
 	/* A job that has ended may have left shadows and a table. */
-	int lives = cw_is(plan->root.pid, plan->root.starttime);
+	int lives = cw_is(op->root.pid, op->root.starttime);
 
-	if (lives && cw_plan_tree(plan, &tree))
+	if (lives && cw_operation_tree(op, &tree))
 		return FAILED;
-	harmed |= repair_from_journal(plan, &tree, lives);
-	if (!plan->went)
-		delete_named(plan, plan->lock_table);
-	if (lives && !plan->went) {
+	harmed |= repair_from_journal(op, &tree, lives);
+	if (!op->resumed)
+		delete_named(op, op->lock_table);
+	if (lives && !op->resumed) {
 		/* criu leaves these only if it did not exit by itself. */
 		if (cw_clear_tcp_repair(&tree) > 0)
 			harmed = 1;
 		harmed |= cw_repair_sve(folder, &tree) < 0;
 		cw_remove_link_remaps(&tree);
-		let_go(plan, &tree);
+		resume_tree(op, &tree);
 	}
 	cw_pids_free(&tree);
 	return harmed && lives ? HARMED : OK;
 }
 
 /* Killing a restored tree's init kills the whole tree, including criu. */
-static int repair_restore(struct cw_plan *plan)
+static int repair_restore(struct cw_operation *op)
 {
-	if (plan->went)
+	if (op->resumed)
 		return OK;
-	if (cw_is(plan->root.pid, plan->root.starttime)) {
+	if (cw_is(op->root.pid, op->root.starttime)) {
 		struct cw_pids tree = { 0 };
-		if (plan->lock_table[0] && !cw_tree(plan->root.pid, &tree))
+		if (op->lock_table[0] && !cw_tree(op->root.pid, &tree))
 			cw_set_tcp_repair(&tree);
 		cw_pids_free(&tree);
-		printf("ended the half-made tree below %d\n", plan->root.pid);
-		kill(plan->root.pid, SIGKILL);
-		while (cw_is(plan->root.pid, plan->root.starttime))
+		printf("ended the half-made tree below %d\n", op->root.pid);
+		kill(op->root.pid, SIGKILL);
+		while (cw_is(op->root.pid, op->root.starttime))
 			nap();
 	}
-	delete_table(plan, plan->table);
-	delete_named(plan, plan->lock_table);
+	delete_table(op, op->table);
+	delete_named(op, op->lock_table);
 	return OK;
 }
 
-static int put_right(const char *folder, struct cw_plan *plan)
+static int repair_operation(const char *folder, struct cw_operation *op)
 {
 	char path[PATH_MAX];
 
-	/* The principal may have begun a repair before it was stopped: one at a time. */
+	/* The owner process may have begun a repair before it was stopped: one at a time. */
 	snprintf(path, sizeof(path), "%s/guard", folder);
 	int lock = open(path, O_RDONLY | O_CLOEXEC);
 	if (lock >= 0)
 		flock(lock, LOCK_EX);
 	/* Pick up the latest lines. */
 	int outcome = FAILED;
-	if (!cw_plan_read(folder, plan))
-		outcome = plan->restore ? repair_restore(plan) : repair_take(folder, plan);
+	if (!cw_operation_read(folder, op))
+		outcome = op->restore ? repair_restore(op) : repair_take(folder, op);
 	else if (errno == ENOENT)
 		outcome = OK;
 	if (lock >= 0)
@@ -330,7 +331,7 @@ static int copy_text(int from, int to)
 	return n < 0 ? -1 : 0;
 }
 
-static int stand_guard(const char *folder, const char *log_path, struct cw_plan *plan)
+static int watch_and_repair(const char *folder, const char *log_path, struct cw_operation *op)
 {
 	mlockall(MCL_CURRENT | MCL_FUTURE);
 	umask(077); /* logs reveal the job's files and peers */
@@ -341,30 +342,30 @@ static int stand_guard(const char *folder, const char *log_path, struct cw_plan 
 	printf("ready\n");
 	if (dup2(text, STDOUT_FILENO) < 0)
 		return FAILED;
-	enum fate fate = watch(folder, plan);
-	if (fate == DONE)
+	enum owner_state owner_state = watch(folder, op);
+	if (owner_state == DONE)
 		return OK;
-	if (fate == SILENT)
-		take_over(plan, told);
+	if (owner_state == SILENT)
+		take_over(op, told);
 	else
-		end_principal(plan);
-	/* The principal held this until now, and a sleeping one still does. `doctor --fix` takes it too. */
+		kill_owner(op);
+	/* The owner process held this until now, and a sleeping one still does. `doctor --fix` takes it too. */
 	int lock = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	if (lock >= 0)
-		flock(lock, fate == SILENT && cw_is(plan->principal.pid, plan->principal.starttime) ? LOCK_EX | LOCK_NB :
+		flock(lock, owner_state == SILENT && cw_is(op->owner.pid, op->owner.starttime) ? LOCK_EX | LOCK_NB :
 											      LOCK_EX);
-	int outcome = put_right(folder, plan);
-	if (!plan->restore && outcome != FAILED)
-		cw_plan_went(folder);
+	int outcome = repair_operation(folder, op);
+	if (!op->restore && outcome != FAILED)
+		cw_operation_mark_resumed(folder);
 	copy_text(text, log);
-	cw_plan_keep_logs(folder, log_path);
-	cw_plan_remove_folder(folder);
+	cw_operation_keep_logs(folder, log_path);
+	cw_operation_remove_folder(folder);
 	return outcome;
 }
 
 int main(int argc, char **argv)
 {
-	struct cw_plan plan = CW_PLAN_NONE;
+	struct cw_operation op = CW_OPERATION_NONE;
 	int now = argc == 3 && !strcmp(argv[1], "--now");
 
 	if (argc >= 3 && !strcmp(argv[1], "--silence")) {
@@ -382,7 +383,7 @@ int main(int argc, char **argv)
 	/* Ctrl-C is meant for the command; a repair is not left half done. */
 	for (const int *s = (int[]){ SIGHUP, SIGINT, SIGTERM, SIGPIPE, 0 }; *s; s++)
 		signal(*s, SIG_IGN);
-	if (cw_plan_read(folder, &plan)) {
+	if (cw_operation_read(folder, &op)) {
 		if (now && errno == ENOENT)
 			return OK; /* another process got there first */
 		fprintf(stderr, "cw-guard: %s/guard: %s\n", folder, strerror(errno));
@@ -390,5 +391,5 @@ int main(int argc, char **argv)
 	}
 	if (chdir("/"))
 		return FAILED;
-	return now ? put_right(folder, &plan) : stand_guard(folder, argv[2], &plan);
+	return now ? repair_operation(folder, &op) : watch_and_repair(folder, argv[2], &op);
 }

@@ -20,17 +20,17 @@ static int read_process(const char *words, struct cw_process *process)
 	return 0;
 }
 
-static int read_socket(const char *words, struct cw_plan *plan)
+static int read_socket(const char *words, struct cw_operation *op)
 {
-	struct cw_socket *found = &plan->socket[plan->sockets];
+	struct cw_socket *found = &op->socket[op->sockets];
 
-	if (plan->sockets == CW_MOST_SOCKETS || sscanf(words, "%d %" SCNu64, &found->fd, &found->inode) != 2)
+	if (op->sockets == CW_MOST_SOCKETS || sscanf(words, "%d %" SCNu64, &found->fd, &found->inode) != 2)
 		return -1;
-	plan->sockets++;
+	op->sockets++;
 	return 0;
 }
 
-static int read_line(const char *line, struct cw_plan *plan)
+static int read_line(const char *line, struct cw_operation *op)
 {
 	char key[16];
 	int at = 0, pid;
@@ -39,53 +39,53 @@ static int read_line(const char *line, struct cw_plan *plan)
 		return -1;
 	const char *words = line + at;
 	if (!strcmp(key, "take") || !strcmp(key, "restore"))
-		return plan->restore = key[0] == 'r', 0;
+		return op->restore = key[0] == 'r', 0;
 	if (!strcmp(key, "principal"))
-		return read_process(words, &plan->principal);
+		return read_process(words, &op->owner);
 	if (!strcmp(key, "root"))
-		return read_process(words, &plan->root);
+		return read_process(words, &op->root);
 	if (!strcmp(key, "space"))
-		return sscanf(words, "%" SCNu64, &plan->space) == 1 ? 0 : -1;
+		return sscanf(words, "%" SCNu64, &op->space) == 1 ? 0 : -1;
 	if (!strcmp(key, "criu"))
-		return read_process(words, &plan->criu);
+		return read_process(words, &op->criu);
 	if (!strcmp(key, "socket"))
-		return read_socket(words, plan);
+		return read_socket(words, op);
 	if (!strcmp(key, "pause"))
-		return sscanf(words, "%" SCNd64, &plan->pause_ms) == 1 ? 0 : -1;
+		return sscanf(words, "%" SCNd64, &op->pause_ms) == 1 ? 0 : -1;
 	if (!strcmp(key, "gpus"))
-		return plan->gpus = !strncmp(words, "held", 4), 0;
+		return op->gpus = !strncmp(words, "held", 4), 0;
 	if (!strcmp(key, "deadline"))
-		return sscanf(words, "%" SCNd64, &plan->deadline_ms) == 1 ? 0 : -1;
+		return sscanf(words, "%" SCNd64, &op->deadline_ms) == 1 ? 0 : -1;
 	if (!strcmp(key, "give-up"))
-		return sscanf(words, "%" SCNd64, &plan->give_up_ms) == 1 ? 0 : -1;
+		return sscanf(words, "%" SCNd64, &op->give_up_ms) == 1 ? 0 : -1;
 	if (!strcmp(key, "table"))
-		return sscanf(words, "%39s", plan->table) == 1 ? 0 : -1;
+		return sscanf(words, "%39s", op->table) == 1 ? 0 : -1;
 	if (!strcmp(key, "lock-table"))
-		return sscanf(words, "%127s", plan->lock_table) == 1 ? 0 : -1;
+		return sscanf(words, "%127s", op->lock_table) == 1 ? 0 : -1;
 	if (!strcmp(key, "stopped"))
-		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->stopped_before, pid) : -1;
+		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&op->stopped_before, pid) : -1;
 	if (!strcmp(key, "orphan"))
-		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&plan->orphans, pid) : -1;
+		return sscanf(words, "%d", &pid) == 1 ? cw_pids_add(&op->orphans, pid) : -1;
 	if (!strcmp(key, "went"))
-		return plan->went = 1, plan->pause_ms = plan->deadline_ms = 0, 0;
+		return op->resumed = 1, op->pause_ms = op->deadline_ms = 0, 0;
 	return 0; /* from a newer writer */
 }
 
-static void open_what_it_names(const char *folder, struct cw_plan *plan)
+static void open_journal_and_netns(const char *folder, struct cw_operation *op)
 {
 	char path[PATH_MAX];
 
-	if (plan->journal < 0) {
+	if (op->journal < 0) {
 		snprintf(path, sizeof(path), "%s/journal", folder);
-		plan->journal = open(path, O_RDWR | O_CLOEXEC);
+		op->journal = open(path, O_RDWR | O_CLOEXEC);
 	}
-	if (plan->netns >= 0 || !plan->root.pid)
+	if (op->netns >= 0 || !op->root.pid)
 		return;
-	snprintf(path, sizeof(path), "/proc/%d/ns/net", plan->root.pid);
-	plan->netns = open(path, O_RDONLY | O_CLOEXEC);
+	snprintf(path, sizeof(path), "/proc/%d/ns/net", op->root.pid);
+	op->netns = open(path, O_RDONLY | O_CLOEXEC);
 }
 
-int cw_plan_read(const char *folder, struct cw_plan *plan)
+int cw_operation_read(const char *folder, struct cw_operation *op)
 {
 	char path[PATH_MAX], line[256];
 	int first = 1, bad = 0;
@@ -94,13 +94,13 @@ int cw_plan_read(const char *folder, struct cw_plan *plan)
 	FILE *file = fopen(path, "re");
 	if (!file)
 		return -1;
-	plan->stopped_before.count = plan->orphans.count = 0;
-	plan->sockets = 0;
+	op->stopped_before.count = op->orphans.count = 0;
+	op->sockets = 0;
 	while (!bad && fgets(line, sizeof(line), file)) {
 		/* An unterminated line is still being written. */
 		if (!strchr(line, '\n'))
 			break;
-		bad = first ? !!strcmp(line, "cw-guard 1\n") : read_line(line, plan);
+		bad = first ? !!strcmp(line, "cw-guard 1\n") : read_line(line, op);
 		first = 0;
 	}
 	fclose(file);
@@ -108,30 +108,30 @@ int cw_plan_read(const char *folder, struct cw_plan *plan)
 		errno = EPROTO;
 		return -1;
 	}
-	open_what_it_names(folder, plan);
+	open_journal_and_netns(folder, op);
 	return 0;
 }
 
-int cw_plan_stopped_before(const struct cw_plan *plan, pid_t pid)
+int cw_operation_stopped_before(const struct cw_operation *op, pid_t pid)
 {
-	return cw_pids_has(&plan->stopped_before, pid);
+	return cw_pids_has(&op->stopped_before, pid);
 }
 
-int cw_plan_tree(const struct cw_plan *plan, struct cw_pids *tree)
+int cw_operation_tree(const struct cw_operation *op, struct cw_pids *tree)
 {
 	struct cw_stat root, orphan;
-	int err = cw_tree(plan->root.pid, tree);
+	int err = cw_tree(op->root.pid, tree);
 
-	for (size_t i = 0; !err && i < plan->orphans.count; i++) {
-		pid_t pid = plan->orphans.pid[i];
-		if (!cw_pids_has(tree, pid) && !cw_stat(plan->root.pid, &root) && !cw_stat(pid, &orphan) &&
+	for (size_t i = 0; !err && i < op->orphans.count; i++) {
+		pid_t pid = op->orphans.pid[i];
+		if (!cw_pids_has(tree, pid) && !cw_stat(op->root.pid, &root) && !cw_stat(pid, &orphan) &&
 		    orphan.ppid == root.ppid)
 			err = cw_tree(pid, tree);
 	}
 	return err;
 }
 
-void cw_plan_went(const char *folder)
+void cw_operation_mark_resumed(const char *folder)
 {
 	char path[PATH_MAX];
 
@@ -163,7 +163,7 @@ static void copy_log(const char *folder, const char *name, const char *target_fo
 	close(source);
 }
 
-void cw_plan_keep_logs(const char *folder, const char *guard_log)
+void cw_operation_keep_logs(const char *folder, const char *guard_log)
 {
 	char target[PATH_MAX];
 
@@ -183,7 +183,7 @@ static int remove_one(const char *path, const struct stat *stat, int type, struc
 	return 0;
 }
 
-void cw_plan_remove_folder(const char *folder)
+void cw_operation_remove_folder(const char *folder)
 {
 	nftw(folder, remove_one, 16, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
 }

@@ -42,7 +42,7 @@ static int stop_and_trace(pid_t pid)
 /* -- what the shadow maker has left ---------------------------------------------------- */
 
 /* The search for the copies of a journal's tasks. */
-struct search {
+struct copy_search {
 	struct cw_journal *journal;
 	uint64_t space, since;
 	struct cw_pids killed; /* pids in `space` */
@@ -87,7 +87,7 @@ static int is_journaled_copy(const struct cw_journal *journal, pid_t ns_pid)
 	return 0;
 }
 
-static int is_left(const struct search *search, pid_t pid, pid_t ns_pid, const struct cw_stat *stat)
+static int is_leftover_copy(const struct copy_search *search, pid_t pid, pid_t ns_pid, const struct cw_stat *stat)
 {
 	if (entry_of(search->journal, ns_pid) || stat->state == 'Z' || stat->state == 'X')
 		return 0;
@@ -106,17 +106,17 @@ static int is_left(const struct search *search, pid_t pid, pid_t ns_pid, const s
 }
 
 /* One pass over all processes. */
-static int sweep(struct search *search)
+static int sweep(struct copy_search *search)
 {
 	struct cw_pids all = { 0 };
-	int err = cw_everybody(&all);
+	int err = cw_all_pids(&all);
 
 	for (size_t i = 0; !err && i < all.count; i++) {
 		pid_t pid = all.pid[i], ns_pid = cw_inode(pid, "ns/pid") == search->space ? cw_ns_pid(pid) : 0;
 		struct cw_stat stat;
 
 		if (!ns_pid || cw_pids_has(&search->killed, ns_pid) || cw_stat(pid, &stat) ||
-		    !is_left(search, pid, ns_pid, &stat) || kill(pid, SIGKILL))
+		    !is_leftover_copy(search, pid, ns_pid, &stat) || kill(pid, SIGKILL))
 			continue;
 		for (int tries = 0; tries < GONE_MS && cw_is(pid, stat.starttime); tries++)
 			nap(1);
@@ -130,7 +130,7 @@ static int sweep(struct search *search)
 
 /* A clone goes on after its tracer's death, and its child is in /proc only once the page tables are copied
  * (kernel/fork.c, copy_process). So a middle that a pass kills may have a shadow that the pass has not seen. */
-static void kill_copies(struct search *search)
+static void kill_copies(struct copy_search *search)
 {
 	size_t before;
 
@@ -157,7 +157,7 @@ static int reap(pid_t pid, const struct cw_journal_entry *entry, pid_t child)
 
 /* Let a task reap the dead copies, for which the job would never wait: its middle, and as pid 1 of a container
  * everybody's shadows. Some have died without us. A wait for somebody else's child does nothing. */
-static int reap_copies(pid_t pid, const struct cw_journal_entry *entry, const struct search *search)
+static int reap_copies(pid_t pid, const struct cw_journal_entry *entry, const struct copy_search *search)
 {
 	int err = reap(pid, entry, entry->middle);
 
@@ -174,7 +174,7 @@ static int hold(pid_t pid)
 	return kill(pid, SIGSTOP) ? -errno : stop_and_trace(pid);
 }
 
-static int put_back(pid_t pid, struct cw_journal_entry *entry, const struct search *search)
+static int restore_task(pid_t pid, struct cw_journal_entry *entry, const struct copy_search *search)
 {
 	int err = reap_copies(pid, entry, search);
 
@@ -207,7 +207,7 @@ static int unrepaired(pid_t pid, int err)
 
 int cw_repair_tasks(struct cw_journal *journal, uint64_t space, uint64_t since, const struct cw_pids *tree)
 {
-	struct search search = { .journal = journal, .space = space, .since = since };
+	struct copy_search search = { .journal = journal, .space = space, .since = since };
 	struct cw_pids held = { 0 };
 	int repaired = 0, failed = 0, err;
 
@@ -222,7 +222,7 @@ int cw_repair_tasks(struct cw_journal *journal, uint64_t space, uint64_t since, 
 	kill_copies(&search);
 	for (size_t i = 0; i < held.count; i++) {
 		struct cw_journal_entry *entry = dirty_entry(journal, held.pid[i]);
-		if ((err = entry ? put_back(held.pid[i], entry, &search) : -ESRCH))
+		if ((err = entry ? restore_task(held.pid[i], entry, &search) : -ESRCH))
 			failed = unrepaired(held.pid[i], err);
 		else
 			repaired++;

@@ -13,7 +13,7 @@
  *                         dropped PID   killed on request
  *                         dead PID      died otherwise: its pages can't be trusted
  *
- * Only a process itself can discard its memory. A shadow is parked in a loop around one system call, so we
+ * Only a process itself can discard its memory. A shadow idles in a loop around one system call, so we
  * let it run to that call's entry and put munmap in its place. Not MADV_DONTNEED: a page that was freed by
  * mistake must fail to be read, and not read as zeros. We never wait for it: its cgroup may be frozen.
  */
@@ -131,7 +131,7 @@ static void drop(struct shadow *s)
 	gone(s);
 }
 
-static void obey(char *line)
+static void handle_command(char *line)
 {
 	uint64_t start, end;
 	int pid;
@@ -162,7 +162,7 @@ static int read_commands(void)
 	text[used] = 0;
 	while ((end = strchr(line, '\n'))) {
 		*end = 0;
-		obey(line);
+		handle_command(line);
 		line = end + 1;
 	}
 	used -= (size_t)(line - text);

@@ -55,7 +55,7 @@
 
 static const int forwarded[] = { SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGWINCH };
 
-static void tell(const struct options *o, const char *format, ...)
+static void write_ready_line(const struct options *o, const char *format, ...)
 {
 	char line[256];
 	va_list ap;
@@ -69,7 +69,7 @@ static void tell(const struct options *o, const char *format, ...)
 
 static _Noreturn void give_up(const struct options *o, const char *what)
 {
-	tell(o, "error %d %s\n", errno, what);
+	write_ready_line(o, "error %d %s\n", errno, what);
 	_exit(125);
 }
 
@@ -238,7 +238,7 @@ static int signal_root(pid_t root, int signo)
 }
 
 /* Reap until the job root exits; returns its wait status. */
-static int tend(const struct options *o, pid_t command, int signals)
+static int reap_until_exit(const struct options *o, pid_t command, int signals)
 {
 	enum { SIGNALS, UNTIL, PLACEHOLDER, TETHER, OUTPUT, SOURCES };
 	struct pollfd wait[SOURCES] = { { .fd = signals, .events = POLLIN },
@@ -300,7 +300,7 @@ static void close_inherited(const struct options *o, int null)
 	syscall(SYS_close_range, (unsigned)last + 1, ~0u, 0);
 }
 
-static _Noreturn void be_init(const struct options *o)
+static _Noreturn void run_init(const struct options *o)
 {
 	sigset_t watched;
 
@@ -315,7 +315,7 @@ static _Noreturn void be_init(const struct options *o)
 	/* Our parent knows only our pid in the container, but /proc is still the caller's. */
 	char self[16] = "";
 	if (o->mounts >= 0 && readlink("/proc/self", self, sizeof(self) - 1) > 0)
-		tell(o, "init %s\n", self);
+		write_ready_line(o, "init %s\n", self);
 	cw_tether_send(o, "begin");
 	/* Mounts made on the node later still arrive; ours stay here. */
 	if (mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL))
@@ -329,12 +329,12 @@ static _Noreturn void be_init(const struct options *o)
 	int null = open("/dev/null", O_RDWR | O_CLOEXEC);
 	if (o->mounts >= 0 && cw_container_settle(o))
 		give_up(o, "the container's mounts");
-	tell(o, "started %d\n", command);
+	write_ready_line(o, "started %d\n", command);
 	close_inherited(o, null);
-	int status = tend(o, command, signalfd(-1, &watched, SFD_CLOEXEC));
+	int status = reap_until_exit(o, command, signalfd(-1, &watched, SFD_CLOEXEC));
 	cw_log_copy(o); /* whoever sees the status finds the root's last line */
 	report_end(o, status);
-	cw_end_others();
+	cw_kill_all();
 	cw_log_copy(o);
 	_exit(0);
 }
@@ -352,8 +352,8 @@ int main(int argc, char **argv)
 	if (init < 0)
 		give_up(&o, "fork");
 	if (!init)
-		be_init(&o);
+		run_init(&o);
 	if (o.mounts < 0)
-		tell(&o, "init %d\n", init);
+		write_ready_line(&o, "init %d\n", init);
 	return 0;
 }

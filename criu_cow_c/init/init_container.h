@@ -14,14 +14,14 @@
 /* Join all of the container's namespaces but its mounts. Returns 0 in a child, or -1 with errno. */
 int cw_container_join(const struct options *o);
 
-/* Once criu runs: move to a copy of the container's mounts, for criu to join (restore/container_restore.c), and keep only the
- * rights of an init. Returns 0, or -1 with errno. */
+/* Once criu runs: move to a copy of the container's mounts, for criu to join (restore/container_restore.c), and
+ * keep only the rights of an init. Returns 0, or -1 with errno. */
 int cw_container_settle(const struct options *o);
 
 /* Our child that is pid 1 of a namespace below ours, or 0. */
 pid_t cw_inner_init(void);
 
-/* Never blocks. */
+/* Send a message over the tether. Never blocks. */
 void cw_tether_send(const struct options *o, const char *text);
 
 /* The signal that the next message asks for, 0 for none, or -1 at the end of file. */

@@ -1,4 +1,5 @@
-/* What a job gets in place of the attributes of whoever started cw-init (snapshot/tuning/inherited.py). */
+/* Sets a job's user, keyring and other process attributes, so that it does not inherit those of whoever started
+ * cw-init (snapshot/tuning/inherited.py). */
 #ifndef CW_INIT_IDENTITY_H
 #define CW_INIT_IDENTITY_H
 

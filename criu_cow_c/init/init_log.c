@@ -119,7 +119,7 @@ static long long nanoseconds(void)
 
 /* Bytes in the owner's other large logs. Each has a symbolic link in the owner's folder, so one that was
  * deleted or truncated, by whatever means, counts no more. */
-static long long owners_others(const struct options *o, const struct stat *ours)
+static long long owner_other_logs_size(const struct options *o, const struct stat *ours)
 {
 	static long long bytes, next;
 	long long began = nanoseconds();
@@ -170,7 +170,7 @@ static void check_room(const struct options *o, const struct stat *ours)
 	long long room = (long long)(disk.f_bavail * disk.f_frsize) - o->reserve;
 	step = room / STEPS < LEAST_STEP ? LEAST_STEP : room / STEPS > MOST_STEP ? MOST_STEP : room / STEPS;
 	unchecked = step;
-	full = ours->st_size + owners_others(o, ours) > room / 2;
+	full = ours->st_size + owner_other_logs_size(o, ours) > room / 2;
 }
 
 /* cw_open_log opens it only for writing. */

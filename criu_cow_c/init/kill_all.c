@@ -11,11 +11,11 @@
 #include <sys/wait.h>
 #include <time.h>
 
-/* A shadow is always stopped, except briefly between the shadow maker and its keeper. Any process can pose as
+/* A shadow is always stopped, except briefly between the shadow maker and cw-keeper. Any process can pose as
  * one to outlive its job. So after this many scans that found one awake, we spare only stopped ones. */
-enum { LOOK_MS = 100, PATIENCE = 50 };
+enum { POLL_MS = 100, PATIENCE = 50 };
 
-/* Whether a process has a shadow's name and no descriptor at all. If no keeper ever attaches, the take's
+/* Whether a process has a shadow's name and no descriptor at all. If cw-keeper never attaches, the take's
  * guard handles it. */
 static int is_shadow(int pid)
 {
@@ -76,15 +76,15 @@ static int64_t now_ms(void)
 	return now.tv_sec * 1000 + now.tv_nsec / (1000 * 1000);
 }
 
-void cw_end_others(void)
+void cw_kill_all(void)
 {
 	sigset_t child;
 
 	sigemptyset(&child);
 	sigaddset(&child, SIGCHLD);
-	for (int64_t patience = PATIENCE, tick = now_ms() / LOOK_MS;;) {
+	for (int64_t patience = PATIENCE, tick = now_ms() / POLL_MS;;) {
 		int awake = 0, killed = kill_others(patience > 0, &awake);
-		struct timespec pause = { .tv_nsec = (killed ? 1 : LOOK_MS) * 1000 * 1000 };
+		struct timespec pause = { .tv_nsec = (killed ? 1 : POLL_MS) * 1000 * 1000 };
 		pid_t reaped;
 
 		while ((reaped = waitpid(-1, NULL, WNOHANG | __WALL)) > 0)
@@ -93,7 +93,7 @@ void cw_end_others(void)
 			return;
 		sigtimedwait(&child, NULL, &pause);
 		/* Exiting children wake us early: count at most one scan per LOOK_MS. */
-		int64_t now = now_ms() / LOOK_MS;
+		int64_t now = now_ms() / POLL_MS;
 		patience -= awake && now != tick;
 		tick = now;
 	}

@@ -1,4 +1,4 @@
-/* Opening as root what a user may have replaced. All return a descriptor, or -1 with errno set. */
+/* Opens, as root, paths that a user may have replaced. All functions return a descriptor, or -1 with errno set. */
 #ifndef CW_SAFE_OPEN_H
 #define CW_SAFE_OPEN_H
 

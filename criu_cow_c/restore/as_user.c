@@ -1,4 +1,5 @@
-/* Preloaded into every restoring criu: what it does by name to a user's sockets and deleted files, it does as that user.
+/* Preloaded into every restoring criu: makes it use the user's credentials for paths of that user's sockets and
+ * deleted files.
  *
  * These are the calls of criu/files-reg.c and criu/sk-unix.c. The kernel decides about each, so swapping a name
  * meanwhile gains nothing. Without the file `as-user` among the images, nothing is changed. Its fields end with
@@ -78,8 +79,8 @@ static int parse(char *text, size_t size)
 	return 0;
 }
 
-/* Removing the file tells the controller that criu obeys it. */
-static int learn(int images)
+/* Removing the file tells the owner process that criu obeys it. */
+static int read_user_file(int images)
 {
 	int fd = (int)syscall(SYS_openat, images, "as-user", O_RDONLY | O_CLOEXEC);
 
@@ -109,7 +110,7 @@ static int ends_with(const char *path, const char *end)
 	return strlen(path) >= strlen(end) && !strcmp(path + strlen(path) - strlen(end), end);
 }
 
-static int is_remade(const char *path)
+static int is_recreated(const char *path)
 {
 	return is_users(path) && (ends_with(path, ".ghost") || ends_with(path, ".cr_link") ||
 				  bsearch(&path, user.names, user.count, sizeof(*user.names), by_name));
@@ -187,7 +188,7 @@ AS_USER(chmod, is_users(a))
 AS_USER(connect, has_path(b, (socklen_t)(uintptr_t)c))
 AS_USER(fchmodat, is_users(b))
 AS_USER(fchownat, is_users(b))
-AS_USER(fstatat64, is_remade(b))
+AS_USER(fstatat64, is_recreated(b))
 AS_USER(linkat, is_users(b) || is_users(d))
 AS_USER(lutimes, is_users(a))
 AS_USER(mkdir, is_users(a))
@@ -228,9 +229,9 @@ EXPORTED int openat64(int at, const char *path, int flags, ...)
 	mode_t mode = creates(flags) ? va_arg(ap, mode_t) : 0;
 	va_end(ap);
 	/* criu has probed the kernel, and begins with this image (criu/cr-restore.c, cr_restore_tasks). */
-	if (!user.known && !strcmp(path, "inventory.img") && learn(at))
+	if (!user.known && !strcmp(path, "inventory.img") && read_user_file(at))
 		return -1;
-	int begun = begin(is_remade(path)), fd = NEXT(openat64)(at, path, flags, mode);
+	int begun = begin(is_recreated(path)), fd = NEXT(openat64)(at, path, flags, mode);
 	return end(begun, begun && fd < 0 && errno == EACCES ? open_despite_mode(at, path, flags) : fd);
 }
 
@@ -241,6 +242,6 @@ EXPORTED int open64(const char *path, int flags, ...)
 	va_start(ap, flags);
 	mode_t mode = creates(flags) ? va_arg(ap, mode_t) : 0;
 	va_end(ap);
-	int begun = begin(creates(flags) ? is_users(path) : is_remade(path));
+	int begun = begin(creates(flags) ? is_users(path) : is_recreated(path));
 	return end(begun, NEXT(open64)(path, flags, mode));
 }

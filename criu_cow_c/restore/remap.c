@@ -1,5 +1,5 @@
-/* Preloaded into a restoring criu: restored tasks, which are its forks, take over pages that were written into
- * its memory ahead of time. docs/internals/remapping.md explains why this works.
+/* Preloaded into a restoring criu: restored tasks, which are its forks, remap pages that were written to staging
+ * mappings in its memory beforehand. docs/internals/remapping.md explains why this works.
  *
  * CW_ADOPT is the descriptor of a shared table of steps (snapshot/memory/staging/remap_table.py). This file decides
  * nothing: it carries out the steps, and ends the task if one fails or criu asks for something else.
@@ -76,8 +76,8 @@ static uint64_t align(uint64_t room, uint64_t bytes, uint64_t slack, uint64_t li
 	return room + before;
 }
 
-/* A window that can't be made keeps `to` at 0, and its pages are poured. */
-static void open_window(struct step *s)
+/* Create a staging mapping. If that fails, `to` stays 0, and its pages are written after the restore instead. */
+static void open_staging(struct step *s)
 {
 	int flags = (int)(uint32_t)s->detail, advice = (int)(s->detail >> 32);
 	void *room = map(NULL, s->bytes + table->huge, PROT_READ | PROT_WRITE, flags, -1, 0);
@@ -107,22 +107,22 @@ __attribute__((constructor)) static void begin(void)
 		return;
 	table = found;
 	EACH_STEP(s)
-		open_window(s);
+		open_staging(s);
 }
 
-static void advise_windows(uint64_t pid, int advice)
+static void advise_staging(uint64_t pid, int advice)
 {
 	EACH_STEP(s)
 		if (s->kind == PASS && s->pid == pid)
 			require(!madvise(at(s->from), s->bytes, advice), s);
 }
 
-/* The windows stay untouched until every mapping has its place and every child has inherited them. */
+/* The staging mappings stay untouched until every mapping has its place and every child has inherited them. */
 static void settle_if_last(void)
 {
 	if (--self->detail)
 		return;
-	advise_windows(self->pid, MADV_DOFORK); /* or the job's mappings would keep the flag */
+	advise_staging(self->pid, MADV_DOFORK); /* or the job's mappings would keep the flag */
 	EACH_STEP(s) {
 		if (s->pid != self->pid)
 			continue;
@@ -182,11 +182,11 @@ static long fork_task(const struct clone_args *args, long size)
 	errno = EPROTO;
 	if (task)
 		require(forked ? self && task->from == self->pid : !task->from, task);
-	advise_windows(pid, MADV_DOFORK);
+	advise_staging(pid, MADV_DOFORK);
 	long child = next_syscall(SYS_clone3, args, size);
 	if (child < 0)
 		return child;
-	advise_windows(pid, MADV_DONTFORK);
+	advise_staging(pid, MADV_DONTFORK);
 	if (!child) {
 		forked = 1;
 		reserved = 0;
@@ -234,7 +234,7 @@ static struct keys {
 	char bytes[];
 } *held_back;
 
-static long hold_back(struct cw_ptrace call)
+static long defer_keys(struct cw_ptrace call)
 {
 	const struct iovec *given = at((uint64_t)call.data);
 	struct keys *keys = malloc(sizeof(*keys) + given->iov_len);
@@ -268,7 +268,7 @@ EXPORTED long ptrace(enum __ptrace_request request, ...)
 	if (!images)
 		return cw_ptrace_pass_on(call);
 	if (request == PTRACE_SETREGSET && ((int)call.address == ADDRESS_KEYS || (int)call.address == ENABLED_KEYS))
-		return hold_back(call);
+		return defer_keys(call);
 	pid_t tid = (pid_t)call.tid;
 	if (request == PTRACE_DETACH && (set_keys(tid) || cw_sve_load(atoi(images), tid, cw_ns_pid(tid)))) {
 		perror("cw-snapshot: can't restore pointer authentication keys or SVE registers");

@@ -1,10 +1,10 @@
-/* Preloaded into the criu that rebuilds a moving tree: binds a unix socket without touching its path.
+/* Preloaded into the criu that restores a migrating tree: binds a unix socket without touching its path.
  *
  * criu unlinks the path, binds to it, sets its owner and mode, and connects clients to it (criu/sk-unix.c).
- * On a shared file system that would cut off the source, which may still resume. If the controller has made a
- * folder PATH.cw-arriving, all this happens to PATH.cw-arriving/.cw-socket instead, which the controller
- * renames after the verdict (snapshot/migration/file_changes.py). The socket must still report PATH as its name, so
- * it is bound with that folder as the root directory.
+ * On a shared file system that would cut off the source, which may still resume. If the owner process has made a
+ * folder PATH.cw-arriving, all this happens to PATH.cw-arriving/.cw-socket instead, which the owner process
+ * renames once the migration is committed (snapshot/migration/file_changes.py). The socket must still report PATH
+ * as its name, so it is bound with that folder as the root directory.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -27,8 +27,8 @@
 
 enum { NAME_BYTES = sizeof(struct sockaddr_un) };
 
-/* The controller's folder for a path, or -1. It must be private, and belong to whom we act as (as_user.c). */
-static int open_aside(int at, const char *path)
+/* The owner process's folder for a path, or -1. It must be private, and belong to whom we act as (as_user.c). */
+static int open_staging(int at, const char *path)
 {
 	char name[NAME_BYTES + 16];
 	struct stat seen;
@@ -36,16 +36,16 @@ static int open_aside(int at, const char *path)
 
 	if (!path[0] || snprintf(name, sizeof(name), "%s.cw-arriving", path) >= (int)sizeof(name))
 		return -1;
-	int aside = openat(at, name, FOLDER);
-	if (aside >= 0 && (fstat(aside, &seen) || seen.st_uid != (uid_t)setfsuid((uid_t)-1) || seen.st_mode & 077)) {
-		close(aside);
-		aside = -1;
+	int staging = openat(at, name, FOLDER);
+	if (staging >= 0 && (fstat(staging, &seen) || seen.st_uid != (uid_t)setfsuid((uid_t)-1) || seen.st_mode & 077)) {
+		close(staging);
+		staging = -1;
 	}
 	errno = error;
-	return aside;
+	return staging;
 }
 
-static int open_aside_of(const struct sockaddr_un *address, socklen_t size, char path[NAME_BYTES])
+static int open_staging_of(const struct sockaddr_un *address, socklen_t size, char path[NAME_BYTES])
 {
 	const size_t head = offsetof(struct sockaddr_un, sun_path);
 
@@ -53,7 +53,7 @@ static int open_aside_of(const struct sockaddr_un *address, socklen_t size, char
 		return -1;
 	memcpy(path, address->sun_path, size - head);
 	path[size - head] = 0;
-	return open_aside(AT_FDCWD, path);
+	return open_staging(AT_FDCWD, path);
 }
 
 static int closing(int fd, long result)
@@ -95,55 +95,55 @@ static int bind_in_root(int sock, const struct sockaddr_un *address, socklen_t s
 EXPORTED int bind(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
 {
 	char path[NAME_BYTES];
-	int aside = open_aside_of(to.__sockaddr_un__, size, path), result = -1;
+	int staging = open_staging_of(to.__sockaddr_un__, size, path), result = -1;
 
-	if (aside < 0)
+	if (staging < 0)
 		return (int)syscall(SYS_bind, sock, to.__sockaddr__, size);
 	int root = open("/", FOLDER), here = working_directory(-1);
-	if (root >= 0 && here >= 0 && !fchdir(aside)) {
+	if (root >= 0 && here >= 0 && !fchdir(staging)) {
 		if (!chroot("."))
 			result = bind_in_root(sock, to.__sockaddr_un__, size, path);
 		if (fchdir(root) || chroot(".") || working_directory(here))
 			result = -1;
 	}
-	return closing(aside, closing(root, closing(here, result)));
+	return closing(staging, closing(root, closing(here, result)));
 }
 
 EXPORTED int connect(int sock, __CONST_SOCKADDR_ARG to, socklen_t size)
 {
 	static const struct sockaddr_un inside = { AF_UNIX, SOCKET };
 	char path[NAME_BYTES];
-	int aside = open_aside_of(to.__sockaddr_un__, size, path);
+	int staging = open_staging_of(to.__sockaddr_un__, size, path);
 	long result = -1;
 
-	if (aside < 0)
+	if (staging < 0)
 		return (int)syscall(SYS_connect, sock, to.__sockaddr__, size);
 	int here = working_directory(-1);
-	if (here >= 0 && !fchdir(aside)) {
+	if (here >= 0 && !fchdir(staging)) {
 		result = syscall(SYS_connect, sock, &inside, sizeof(inside));
 		if (working_directory(here))
 			result = -1;
 	}
-	return closing(aside, closing(here, result));
+	return closing(staging, closing(here, result));
 }
 
-/* Point a call's arguments at the socket if it is bound aside. Returns a descriptor to close, or -1. */
+/* Point a call's arguments at the socket if it is in a staging folder. Returns a descriptor to close, or -1. */
 static int divert(int *at, const char **path)
 {
-	int aside = open_aside(*at, *path);
+	int staging = open_staging(*at, *path);
 
-	if (aside >= 0) {
-		*at = aside;
+	if (staging >= 0) {
+		*at = staging;
 		*path = SOCKET;
 	}
-	return aside;
+	return staging;
 }
 
 EXPORTED int unlinkat(int at, const char *path, int flags)
 {
-	int aside = divert(&at, &path);
+	int staging = divert(&at, &path);
 
-	return closing(aside, syscall(SYS_unlinkat, at, path, flags));
+	return closing(staging, syscall(SYS_unlinkat, at, path, flags));
 }
 
 EXPORTED int unlink(const char *path)
@@ -153,9 +153,9 @@ EXPORTED int unlink(const char *path)
 
 EXPORTED int fstatat(int at, const char *path, struct stat *seen, int flags)
 {
-	int aside = divert(&at, &path);
+	int staging = divert(&at, &path);
 
-	return closing(aside, syscall(SYS_newfstatat, at, path, seen, flags));
+	return closing(staging, syscall(SYS_newfstatat, at, path, seen, flags));
 }
 
 EXPORTED int fstatat64(int at, const char *path, struct stat64 *seen, int flags)
@@ -165,16 +165,16 @@ EXPORTED int fstatat64(int at, const char *path, struct stat64 *seen, int flags)
 
 EXPORTED int fchownat(int at, const char *path, uid_t uid, gid_t gid, int flags)
 {
-	int aside = divert(&at, &path);
+	int staging = divert(&at, &path);
 
-	return closing(aside, syscall(SYS_fchownat, at, path, uid, gid, flags));
+	return closing(staging, syscall(SYS_fchownat, at, path, uid, gid, flags));
 }
 
 EXPORTED int fchmodat(int at, const char *path, mode_t mode, int flags)
 {
 	int (*real)(int, const char *, mode_t, int); /* the system call takes no flags */
-	int aside = divert(&at, &path);
+	int staging = divert(&at, &path);
 
 	*(void **)&real = dlsym(RTLD_NEXT, "fchmodat");
-	return closing(aside, real(at, path, mode, flags));
+	return closing(staging, real(at, path, mode, flags));
 }

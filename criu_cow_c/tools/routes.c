@@ -1,4 +1,4 @@
-/* cw-routes: holds the nftables tables that translate one tree's moved connections, until the tree ends.
+/* cw-routes: holds the nftables tables that translate one tree's migrated connections, until the tree ends.
  *
  *   cw-routes TABLE FOLDER LISTENER INIT STARTER
  *
@@ -25,7 +25,7 @@
 #include <unistd.h>
 
 /* How long the sockets of a tree that has ended may take to deliver their last bytes. */
-enum { LINGER_MS = 10000, LOOK_MS = 100 };
+enum { LINGER_MS = 10000, POLL_MS = 100 };
 enum { LISTENER, INIT, STARTER, WATCHED };
 
 /* libnftables(3), which comes with the nft program; its headers don't. */
@@ -78,7 +78,7 @@ static int serve(int listener)
 	return whole && size == 1;
 }
 
-/* Whether the move that started us has ended without giving us anything to hold. */
+/* Whether the migration that started us has ended without giving us anything to hold. */
 static int unused(int folder)
 {
 	if (flock(folder, LOCK_EX | LOCK_NB))
@@ -96,7 +96,7 @@ static int hold(const char *table, int folder, struct pollfd *watched)
 
 	snprintf(owned, sizeof(owned), "%s-held", table);
 	for (int left = LINGER_MS; left > 0;) {
-		if (poll(watched, WATCHED, watched[INIT].fd < 0 ? LOOK_MS : -1) < 0)
+		if (poll(watched, WATCHED, watched[INIT].fd < 0 ? POLL_MS : -1) < 0)
 			continue;
 		if (watched[LISTENER].revents && serve(watched[LISTENER].fd))
 			return 0;
@@ -108,7 +108,7 @@ static int hold(const char *table, int folder, struct pollfd *watched)
 		if (watched[INIT].revents)
 			watched[INIT].fd = -1;
 		if (watched[INIT].fd < 0)
-			left = cw_connections_closing(table) || cw_connections_closing(owned) ? left - LOOK_MS : 0;
+			left = cw_connections_closing(table) || cw_connections_closing(owned) ? left - POLL_MS : 0;
 	}
 	return 1;
 }

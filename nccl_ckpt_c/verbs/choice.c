@@ -1,4 +1,4 @@
-/* Turning InfiniBand on, if this process's NCCL is certain to reach it through us alone. */
+/* Turns InfiniBand on, if this process's NCCL is certain to reach it through us alone. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <glob.h>

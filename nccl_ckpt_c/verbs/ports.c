@@ -1,4 +1,4 @@
-/* Ports and their addresses after a move.
+/* Translates InfiniBand port addresses after a restore or migration to another node.
  *
  * NCCL reads a port's LID once, but its GID for every connection, and sends both to the peer
  * (transport/net_ib/connect.cc). So a changed LID travels in two unused bytes of the GID. We claim that every

@@ -40,7 +40,7 @@ static_assert(offsetof(Event<uint8_t>, transfer.peer) == 56);
 static_assert(offsetof(Event<uint64_t>, channel.began_ns) == 32);
 
 template <typename Type, typename Init>
-struct Profiler {
+struct ProfilerTable {
   const char* name;
   Init* init;
   int (*start)(void* context, void** handle, const Event<Type>* event);
@@ -49,9 +49,9 @@ struct Profiler {
   int (*finalize)(void* context);
 };
 
-using Profiler4 = Profiler<uint8_t, int(void** context, int* wanted, const char* name, uint64_t id, int nodes,
+using Profiler4 = ProfilerTable<uint8_t, int(void** context, int* wanted, const char* name, uint64_t id, int nodes,
                                         int ranks, int rank, Logger)>;
-using Profiler5 = Profiler<uint64_t, int(void** context, uint64_t id, int* wanted, const char* name, int nodes,
+using Profiler5 = ProfilerTable<uint64_t, int(void** context, uint64_t id, int* wanted, const char* name, int nodes,
                                          int ranks, int rank, Logger)>;
 
 }  // namespace cwsnap::abi

@@ -111,7 +111,7 @@ def test_an_init_passes_when_frozen_and_prevents_the_cut(pair: list[Rank], confi
     until(lambda: pair[0].tell()["busy"])
     pair[1](f"c = init(bytes({unique}), 1, 2, {config}); 0")
     until(lambda: not pair[0].tell()["busy"])
-    assert "a communicator since the cut" in pair[0].raw(f"arm 1 {words}".encode())["error"]
+    assert "a communicator since the quiesce point" in pair[0].raw(f"arm 1 {words}".encode())["error"]
 
 
 @pytest.mark.parametrize(
