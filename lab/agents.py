@@ -1,4 +1,4 @@
-"""The agents of a lab: one program in each node's namespace."""
+"""Starting and finding the agents of a lab, one in each node's network namespace."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cw_snapshot.lab.topology import LabNode, LabTopology
 
 PORT = 7431
 STATES = "node-states"
-"""The folder in which a lab plays the scheduler (docs/guides/failures.md)."""
+"""The folder in which a lab records drained and fenced nodes, as a scheduler would (docs/spares.md)."""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
 _INHERITED_SETTINGS = (
     "CW_SNAPSHOT_CRIU_BUNDLE",
@@ -31,7 +31,8 @@ _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 class AgentNotStartedError(CwError):
     """The agent of node {node} did not start.
 
-    Fix: see its log.
+    Fix: the evidence shows the agent's log and its last lines. Correct the cause, and run `cw-snapshot lab
+    up` again.
     """
 
     code = "agent-not-started"
@@ -39,12 +40,14 @@ class AgentNotStartedError(CwError):
 
 
 def node_folder(folder: Path, node: LabNode) -> Path:
-    """State directory of a node, under the lab's folder."""
+    """Return the state directory of a node, below the lab's folder."""
     return folder / "nodes" / node.name
 
 
 def killed_mark(folder: Path, node: LabNode) -> Path:
-    """Exists while a node has no power, whether or not the scheduler knows."""
+    """Return the path of the file that exists while a node is powered off, whether or not it is reported as
+    fenced.
+    """
     return folder / f"{node.name}.killed"
 
 
@@ -120,7 +123,7 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[s
 
 
 def agent_pid(folder: Path, node: LabNode) -> int | None:
-    """Pid of the agent of a node, if it runs."""
+    """Return the pid of a node's agent, or None if it is not running."""
     with suppress(OSError, ValueError):
         pid = int((node_folder(folder, node) / "agent.pid").read_text())
         if pid in namespaces.processes([node.namespace]):
@@ -129,7 +132,9 @@ def agent_pid(folder: Path, node: LabNode) -> int | None:
 
 
 def namespaces_of(folder: Path) -> set[int]:
-    """Inodes of the namespaces where a lab's agents run, including those whose names were deleted."""
+    """Return the inodes of the network namespaces in which a lab's agents run, including those whose names
+    were deleted.
+    """
     hosts, found = Path("/proc/self/ns/net").stat().st_ino, set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""A certificate authority for one cluster, and certificates of its nodes and its coordinator."""
+"""Issuing the TLS certificates of a lab: its authority, its nodes and its coordinator."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 COORDINATOR = "cw-snapshot-coordinator"
-"""Common name that agents take commands from (coordinator/protocol/tls.py; a test compares them)."""
+"""The common name from which agents accept commands (coordinator/protocol/tls.py; a test compares them)."""
 _VALID = timedelta(days=365)
 _SKEW = timedelta(minutes=5)
 

@@ -14,7 +14,9 @@ _SET_HOST_NAMES = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shi
 
 
 def hosts_file(plan: LabTopology, machine: str) -> str:
-    """A node's hosts(5): each node at its first NIC, which jobs use, then the machine's other names."""
+    """Return the text of a node's /etc/hosts: every node at its first NIC, which jobs use, then the other
+    names in `machine`, the host's own file.
+    """
     nodes = {node.name: node.nics[0].ipv4.ip for node in plan.members}
     lines = [f"{address} {name}" for name, address in nodes.items()]
     for line in machine.splitlines():
@@ -25,8 +27,8 @@ def hosts_file(plan: LabTopology, machine: str) -> str:
 
 
 def node_command_prefix(plan: LabTopology, folder: Path, node: LabNode) -> list[str]:
-    """The argv prefix that runs a command on a node, with its network, its host name and the names of its
-    peers.
+    """Return the argv prefix that runs a command on a node, with the node's network, host name and
+    /etc/hosts.
 
     :param folder: the lab's folder, which gets the hosts file. The machine's own file is unchanged.
     """

@@ -74,7 +74,7 @@ class LabDiffersError(CwError):
 class NoAddressesError(CwError):
     """No range of addresses is free for a lab: each of 10.64.0.0/16 to 10.127.0.0/16 is in use here.
 
-    Fix: take labs down, or remove routes to these networks.
+    Fix: remove a lab with `cw-snapshot lab down`, or remove routes to these networks.
     """
 
     code = "no-addresses"
@@ -83,11 +83,11 @@ class NoAddressesError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """One lab."""
+    """A running lab, with the operations that inject and undo node failures."""
 
     plan: LabTopology
     folder: Path
-    """Holds its record, certificates and nodes; 0700."""
+    """The lab's directory, mode 0700, with its record, certificates and the nodes' state directories."""
 
     @property
     def name(self) -> str:
@@ -99,14 +99,19 @@ class Lab:
         return self.folder / "cluster.json"
 
     def node(self, name: str) -> LabNode:
-        """:raises NodeNotFoundError: no node has that name."""
+        """Return the node with this name.
+
+        :raises LabNodeNotFoundError: there is none.
+        """
         found = self.plan.node(name)
         if found is None:
             raise LabNodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
         return found
 
     def isolate(self, node: str) -> None:
-        """Silence all cables of a node, management too. Its processes keep running."""
+        """Silently drop all network traffic of a node, including management traffic. Its processes keep
+        running.
+        """
         network.connect(self.plan, self.node(node), on=False)
 
     def rejoin(self, node: str) -> None:
@@ -115,9 +120,9 @@ class Lab:
         network.connect(self.plan, self.node(node), on=True)
 
     def kill(self, node: str, *, confirmed: bool = True) -> None:
-        """Cut a node's power: its cables fall silent, its processes die, and its cache is gone.
+        """Simulate a power loss: drop the node's traffic, kill its processes and delete its cache.
 
-        :param confirmed: the scheduler learns that the node is off.
+        :param confirmed: also report the node as fenced, as a scheduler would.
         """
         member = self.node(node)
         agents.killed_mark(self.folder, member).touch()
@@ -139,17 +144,19 @@ class Lab:
             agents.start_missing(self.plan, self.folder)
 
     def drain(self, node: str, reason: str = "drained by hand") -> None:
-        """Ask jobs to leave a node, as a scheduler does. It is no spare until :meth:`revive`."""
+        """Ask jobs to leave a node, as a scheduler does. The node is not used as a spare until
+        :meth:`revive`.
+        """
         self._mark(self.node(node).name, "drain", reason)
 
     def state(self, node: str) -> str:
-        """`killed`, `drained` or `up`."""
+        """Return a node's state: `killed`, `drained` or `up`."""
         if agents.killed_mark(self.folder, self.node(node)).exists():
             return "killed"
         return "drained" if self._mark_path(node, "drain").exists() else "up"
 
     def require_power(self, node: str) -> None:
-        """:raises NodeKilledError: the node is off."""
+        """Raise `NodeKilledError` if the node was killed."""
         if self.state(node) == "killed":
             raise NodeKilledError(lab=self.name, node=node)
 
@@ -165,7 +172,7 @@ class Lab:
 
 
 def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
-    """Create a lab. Also returns True if it is new, False if it was already up and intact.
+    """Create a lab, unless it is already up and intact. Return the lab, and whether it is new.
 
     First removes the leftovers of a killed `up` or `down` of the same name.
 
@@ -214,7 +221,10 @@ def down(name: str) -> None:
 
 
 def find(name: str) -> Lab:
-    """:raises LabNotFoundError: there is no such lab, or it is only half made."""
+    """Return the lab with this name.
+
+    :raises LabNotFoundError: there is none, or parts of it are missing.
+    """
     found = _read(name)
     if found is None or network.missing_parts(found.plan):
         raise LabNotFoundError(lab=name)
@@ -222,7 +232,7 @@ def find(name: str) -> Lab:
 
 
 def list_labs() -> list[Lab]:
-    """All fully created labs."""
+    """Return all labs whose creation has finished."""
     entries = sorted(FOLDER.iterdir()) if FOLDER.is_dir() else []
     return [lab for entry in entries if entry.is_dir() and (lab := _read(entry.name)) is not None]
 
@@ -262,7 +272,7 @@ def _write(plan: LabTopology) -> None:
 
 
 def _read(name: str) -> Lab | None:
-    """Read the record. A record of another version counts as missing."""
+    """Read a lab's record. Return None if it is missing or has another schema version."""
     with suppress(OSError, ValueError):
         record: dict[str, Any] = json.loads((FOLDER / name / "lab.json").read_text())
         if record.pop("schema", None) == SCHEMA:
@@ -272,7 +282,9 @@ def _read(name: str) -> Lab | None:
 
 @contextmanager
 def _lock() -> Iterator[None]:
-    """One lab comes up or goes down at a time: each must avoid the others' addresses."""
+    """Hold the machine-wide lock under which labs are created and removed, so that they choose different
+    addresses.
+    """
     FOLDER.parent.mkdir(mode=0o755, parents=True, exist_ok=True)  # whatever the umask allows
     FOLDER.mkdir(mode=0o700, exist_ok=True)
     fd = os.open(FOLDER / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

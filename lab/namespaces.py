@@ -1,4 +1,4 @@
-"""Network namespaces with names, as `ip netns` keeps them, and what runs in them."""
+"""Named network namespaces, as `ip netns` keeps them, and the processes that run in them."""
 
 from __future__ import annotations
 
@@ -78,20 +78,23 @@ def run(command: Sequence[str], given: str = "") -> str:
 
 
 def names() -> list[str]:
-    """Names of all namespaces, including half-made ones."""
+    """Return the names of all network namespaces, including half-created ones."""
     return sorted(entry.name for entry in FOLDER.iterdir()) if FOLDER.is_dir() else []
 
 
 def exists(name: str) -> bool:
-    """Whether the namespace exists. A killed `ip netns add` leaves only a plain file."""
+    """Return whether the namespace exists. A killed `ip netns add` leaves only a plain file, which does not
+    count.
+    """
     with suppress(OSError):
         return (FOLDER / name).stat().st_dev != FOLDER.stat().st_dev
     return False
 
 
 def command_prefix(name: str) -> list[str]:
-    """The argv prefix that runs a command in a namespace. Not `ip netns exec`: that makes a mount namespace,
-    which breaks dumps."""
+    """Return the argv prefix that runs a command in a namespace. It avoids `ip netns exec`, whose extra mount
+    namespace breaks criu's dumps.
+    """
     return [tool("nsenter"), f"--net={FOLDER / name}", "--"]
 
 
@@ -105,7 +108,7 @@ def delete(names: Iterable[str]) -> None:
 
 
 def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, str]:
-    """Pid of every process in these namespaces, with its name.
+    """Return the command name of every process in these namespaces, by pid.
 
     :param unnamed: inodes of further namespaces.
     """
@@ -123,7 +126,9 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
 
 
 def stop_processes(name: str) -> None:
-    """Stop everything that runs in a namespace, so that no process can record the death of another."""
+    """Send SIGSTOP to every process in a namespace, so that none can record the death of another when they
+    are killed.
+    """
     stopped: set[int] = set()
     while fresh := processes([name]).keys() - stopped:
         for pid in sorted(fresh):

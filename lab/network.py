@@ -1,4 +1,6 @@
-"""Creating and inspecting a lab's namespaces, bridges and cables."""
+"""Creating a lab's namespaces, bridges and virtual cables (veth pairs), and cutting and repairing
+the cables.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ _NODE_SETTINGS = (
 class NoSuchNicError(CwError):
     """Node {node} has no NIC {nic}; it has {nics}.
 
-    Fix: name one of these. The management NIC can't be cut: agents live there.
+    Fix: name one of these. The management NIC can't be cut, because the node's agent listens on it.
     """
 
     code = "no-such-nic"
@@ -39,18 +41,18 @@ class NoSuchNicError(CwError):
 
 
 class LinkState(StrEnum):
-    """The state of a cable."""
+    """The state of a node's network link."""
 
     UP = "up"
     CUT = "cut"
-    """No carrier: the node's kernel knows."""
+    """The link has no carrier, so the node's kernel knows that it is down."""
     SILENT = "cut silently"
-    """Carrier, but every frame is dropped."""
+    """The link has a carrier, but every frame is dropped."""
 
 
 @dataclass(frozen=True, slots=True)
 class NicState:
-    """One NIC of one node."""
+    """The addresses and the link state of one NIC of a node."""
 
     nic: str
     ipv4: str
@@ -62,7 +64,7 @@ class NicState:
 
 
 def networks_in_use() -> Iterator[IPv4Network]:
-    """Addresses and routes of the host, in every routing table."""
+    """Yield the networks of the host's addresses and of its routes in every routing table."""
     for route in json.loads(namespaces.ip("-json", "route", "show", "table", "all") or "[]"):
         if (net := parse_network(route.get("dst", ""))) is not None:
             yield net
@@ -129,12 +131,12 @@ def remove(lab: str) -> None:
 
 
 def namespaces_of(lab: str) -> list[str]:
-    """Names of the namespaces that a lab has now, or had half-made."""
+    """Return the names of a lab's namespaces, including half-created ones."""
     return [name for name in namespaces.names() if belongs_to_lab(name, lab)]
 
 
 def missing_parts(plan: LabTopology) -> list[str]:
-    """The parts that a fully created lab has since lost."""
+    """Return the namespaces and interfaces that the lab should have but does not."""
     found = [f"namespace {name}" for name in plan.namespaces if not namespaces.exists(name)]
     if plan.host_interface not in _host_cables():
         found.append(f"interface {plan.host_interface}")
@@ -156,14 +158,16 @@ def cut(plan: LabTopology, node: LabNode, nic: str, *, silent: bool) -> None:
 
 
 def repair(plan: LabTopology, node: LabNode, nic: str) -> None:
-    """Undo any cut."""
+    """Restore a link that :func:`cut` has cut, in either way."""
     port = _port(node, nic)
     namespaces.ip("-n", plan.switch, "link", "set", port.name, "up")
     _set_forwarding(plan, port, on=True)
 
 
 def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
-    """Pass or silently drop the frames of all of a node's cables, management too. Pulled cables stay so."""
+    """Forward or silently drop the frames of all of a node's links, including management. Links without a
+    carrier are left as they are.
+    """
     now = links(plan)
     ports = [port for port in (*node.nics, node.management) if now[port.name] is not LinkState.CUT]
     commands = "".join(f"link set dev {port.name} state {3 if on else 0}\n" for port in ports)
@@ -180,15 +184,16 @@ def _port(node: LabNode, nic: str) -> LabPort:
 
 
 def _set_forwarding(plan: LabTopology, port: LabPort, *, on: bool) -> None:
-    """A bridge drops every frame from and to a port in state "disabled" and leaves its carrier alone
-    (net/bridge/br_stp.c, br_set_state; 0 is disabled, 3 forwarding)."""
+    """Turn forwarding on a bridge port on or off. A disabled port drops every frame but keeps its carrier
+    (net/bridge/br_stp.c, br_set_state; 0 is disabled, 3 forwarding).
+    """
     namespaces.run(
         ["bridge", "-n", plan.switch, "link", "set", "dev", port.name, "state", "3" if on else "0"]
     )
 
 
 def links(plan: LabTopology) -> dict[str, LinkState]:
-    """State of every port of the switch, by its name."""
+    """Return the state of every port of the lab's switch, by port name."""
     states = {}
     shown = namespaces.ip("-n", plan.switch, "-json", "-details", "link", "show", "type", "veth")
     for port in json.loads(shown or "[]"):
@@ -203,7 +208,7 @@ def links(plan: LabTopology) -> dict[str, LinkState]:
 
 
 def nics(node: LabNode, links_now: dict[str, LinkState]) -> list[NicState]:
-    """The NICs of a node and the state of their cables."""
+    """Return the addresses and link states of a node's NICs."""
     return [
         NicState(p.nic, str(p.ipv4.ip), str(p.ipv6.ip), links_now.get(p.name, LinkState.CUT))
         for p in node.nics

@@ -1,4 +1,4 @@
-"""What a lab looks like: names and addresses. Pure.
+"""The topology of a lab: the names and addresses of its nodes, NICs and bridges. Pure.
 
     host ── cwl-1a2b3c4d ─┐
                           │ mgmt                      the namespace `cwlab-NAME.switch`
@@ -48,7 +48,7 @@ class LabPort:
 
 @dataclass(frozen=True, slots=True)
 class LabNode:
-    """One node."""
+    """One node of a lab: a network namespace with a management NIC and the NICs that jobs use."""
 
     name: str
     namespace: str
@@ -75,7 +75,7 @@ class LabTopology:
 
     @property
     def switch(self) -> str:
-        """Namespace of the bridges."""
+        """The name of the namespace that holds the bridges."""
         return f"cwlab-{self.name}.switch"
 
     @property
@@ -105,7 +105,7 @@ class LabTopology:
 
     @property
     def namespaces(self) -> tuple[str, ...]:
-        """All of them, the switch last."""
+        """The names of all the lab's namespaces, the switch's last."""
         return (*(node.namespace for node in self.members), self.switch)
 
     def _node(self, number: int) -> LabNode:
@@ -125,22 +125,24 @@ class LabTopology:
 
 
 def host_interface(lab: str) -> str:
-    """The lab's interface on the host; at most 15 characters (IFNAMSIZ), whatever the name."""
+    """Return the name of the lab's interface on the host. It is a hash, to fit in 15 characters
+    (IFNAMSIZ).
+    """
     return "cwl-" + blake2s(lab.encode(), digest_size=4).hexdigest()
 
 
 def belongs_to_lab(namespace: str, lab: str) -> bool:
-    """Whether a namespace of that name is one of this lab's."""
+    """Return whether a namespace with this name is part of the lab."""
     return re.fullmatch(rf"cwlab-{re.escape(lab)}\.(n\d+|switch)", namespace) is not None
 
 
 def network(block: int) -> IPv4Network:
-    """All addresses of one block."""
+    """Return the /16 network of an address block."""
     return IPv4Network(f"10.{block}.0.0/16")
 
 
 def free_block(used: Iterable[IPv4Network], preferred: int = 0) -> int | None:
-    """A block that overlaps no network that is in use; None when there is none.
+    """Return the number of an address block that overlaps no used network, or None if there is none.
 
     :param used: addresses and routes of the host, blocks of other labs. A default route (0.0.0.0/0) reserves
         nothing.
@@ -155,7 +157,9 @@ def free_block(used: Iterable[IPv4Network], preferred: int = 0) -> int | None:
 
 
 def parse_network(text: str) -> IPv4Network | None:
-    """`10.1.0.0/16`, `10.1.2.3/24` or `10.1.2.3`; None for `default` and for IPv6."""
+    """Parse `10.1.0.0/16`, `10.1.2.3/24` or `10.1.2.3` as a network. Return None for `default` and
+    for IPv6.
+    """
     try:
         parsed = ipaddress.ip_network(text, strict=False)
     except ValueError:

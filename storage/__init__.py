@@ -1,10 +1,8 @@
-"""The repository: chunks, packs, manifests, backends. Knows bytes. Knows no process.
+"""The repository: stores pages as deduplicated, compressed and optionally encrypted chunks.
 
-Where to begin: :class:`~cw_snapshot.storage.catalog.repository.Repository` opens one,
-:class:`~cw_snapshot.storage.write.writer.TreeWriter` stores a tree,
-    :class:`~cw_snapshot.storage.read.reader.TreeReader`
-pours it back, and :mod:`~cw_snapshot.storage.interfaces` says what a caller provides. The bytes of every
-object are described in docs/internals/repository.md.
+This package handles bytes only, never processes. Start with `catalog/repository.py` (open a repository),
+`write/writer.py` (store a tree), `read/reader.py` (read it back) and `interfaces.py` (what a caller
+provides). docs/internals/repository.md specifies every object.
 
 Internal: the public API is what `cw_snapshot` itself exports.
 """

@@ -1,7 +1,7 @@
-"""JSON objects that can't be changed unnoticed, and fields taken from JSON of unknown origin.
+"""Checksummed JSON documents, and typed access to JSON from an untrusted source.
 
-A *sealed* document is one JSON object in canonical form (ASCII, sorted keys, no spaces) whose
-`checksum` field is the BLAKE3 of the rest in the same form.
+A checksummed document is one JSON object in canonical form (ASCII, sorted keys, no spaces) whose `checksum`
+field is the BLAKE3 of the other fields in the same form.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from blake3 import blake3
 
 
 def canonical(document: Mapping[str, Any]) -> bytes:
-    """The one byte form of a JSON object.
+    """Encode a JSON object in canonical form: ASCII, sorted keys, no spaces.
 
-    :raises ValueError: it holds something that JSON does not, NaN included.
+    :raises ValueError: the object holds a value that JSON can't express, such as NaN.
     """
     try:
         text = json.dumps(document, ensure_ascii=True, sort_keys=True, separators=(",", ":"), allow_nan=False)
@@ -26,7 +26,7 @@ def canonical(document: Mapping[str, Any]) -> bytes:
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
-    """The JSON object in `data`, or ValueError, whatever `data` is."""
+    """Parse `data` as a JSON object. Any other input raises ValueError."""
     try:
         document = json.loads(data.decode("utf-8"), parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
@@ -37,13 +37,13 @@ def parse_object(data: bytes) -> dict[str, Any]:
 
 
 def encode_with_checksum(document: Mapping[str, Any]) -> bytes:
-    """The sealed form of `document`."""
+    """Encode `document` in canonical form, with a `checksum` field added."""
     rest = {key: value for key, value in document.items() if key != "checksum"}
     return canonical({**rest, "checksum": blake3(canonical(rest)).hexdigest()})
 
 
 def verify_checksum(document: Mapping[str, Any], data: bytes) -> None:
-    """Raise ValueError unless `data`, which parsed to `document`, is its sealed form."""
+    """Raise ValueError unless `data`, which parsed to `document`, is canonical and has the right checksum."""
     if encode_with_checksum(document) != data:
         raise ValueError("its checksum does not match its content")
 
@@ -75,7 +75,7 @@ class JsonFields:
         return None if self._document.get(key) is None else self.text(key)
 
     def number(self, key: str, *, below: int = 1 << 63) -> int:
-        """A whole number from 0 to `below` - 1."""
+        """Return a field that must be an integer from 0 to `below` - 1."""
         value = self._get(key)
         if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < below:
             raise ValueError(f'field "{key}" is not a number from 0 to {below - 1}')
@@ -91,7 +91,7 @@ class JsonFields:
         return value
 
     def hex(self, key: str, nbytes: int) -> bytes:
-        """Exactly `nbytes` bytes, in lower-case hexadecimal digits."""
+        """Return a field that must be exactly `nbytes` bytes in lower-case hexadecimal."""
         return unhex(self.text(key), nbytes)
 
     def mapping(self, key: str) -> dict[str, Any]:
@@ -110,12 +110,12 @@ class JsonFields:
         return value
 
     def optional_sequence(self, key: str) -> Sequence[Any]:
-        """Empty if the field is missing."""
+        """Return a field that must be a list, or an empty sequence if the field is missing."""
         return () if self._document.get(key) is None else self.sequence(key)
 
 
 def unhex(text: str, nbytes: int) -> bytes:
-    """`nbytes` bytes from exactly that many pairs of lower-case hexadecimal digits, or ValueError."""
+    """Decode exactly `nbytes` bytes from lower-case hexadecimal, or raise ValueError."""
     if len(text) != 2 * nbytes or any(digit not in "0123456789abcdef" for digit in text):
         raise ValueError(f'"{text[:80]}" is not {nbytes} bytes in hexadecimal')
     return bytes.fromhex(text)

@@ -1,4 +1,4 @@
-"""The storage errors, as the user reads them.
+"""The errors of the storage package.
 
 Two families matter to callers: :class:`IntegrityError` (exit 7) means that bytes in the
 repository are not what they must be, :class:`StoreError` (exit 8) that the store did not do
@@ -219,7 +219,8 @@ class KeyInUseError(CwError):
 
 
 class KeyRemovalConflictError(CwError):
-    """The key {key} was put back: somebody else has removed {gone}, which opened the repository.
+    """The key {key} was not removed: at the same time somebody else removed {gone}, the key that this command
+    opened the repository with.
 
     Fix: agree on who keeps which key; `cw-snapshot repo key list` shows the current keys.
     """
@@ -288,7 +289,7 @@ class StoreKeysError(StoreNotPermittedError):
 
 
 class StoreDeniedError(StoreNotPermittedError):
-    """The store {store} denied it: {what}.
+    """The store {store} denied access: {what}.
 
     Fix: these keys need s3:ListBucket on the bucket, and s3:GetObject, s3:PutObject and s3:DeleteObject on
     everything below the prefix.
@@ -443,7 +444,7 @@ class PrunedMeanwhileError(CwError):
 
 
 class NoRoomToPruneError(StoreFullError):
-    """The store {store} is so full that a prune can't write down what to free: {what}.
+    """The store {store} is so full that a prune can't even record which data to delete: {what}.
 
     Fix: `cw-snapshot rm` a snapshot, which may free enough space, and prune again. Otherwise stop everything
     that uses the repository, and run `cw-snapshot repo prune --alone --grace 0`, which frees before it
@@ -466,7 +467,7 @@ class PruneRefusedError(IntegrityError):
 class StoppedError(CwError):
     """Stopped, because another part of the same operation failed first: {what}
 
-    Fix: see that error.
+    Fix: correct the cause of that first error, and retry.
     """
 
     code = "stopped"

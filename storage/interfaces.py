@@ -3,7 +3,7 @@
 Everything stored is a *stream*: a named sparse range of pages addressed by byte offset. For a
 process the addresses are its virtual addresses; for a file they are file offsets, with the last
 page padded with zeros and the real size recorded beside the stream. A page is *data*, *ZERO*
-(present and all zero: it costs no storage but is recorded, because pouring may have to write
+(present and all zero: it costs no storage but is recorded, because a restore may have to write
 zeros over something else) or *absent* (not listed at all).
 """
 
@@ -24,7 +24,7 @@ class PageSource(Protocol):
     """
 
     def runs(self) -> Sequence[tuple[int, int]]:
-        """The pages that are present, as (start address, bytes).
+        """Return the ranges of pages that are present, as (start address, bytes).
 
         Multiples of 4096, ascending, not overlapping. Called once, first. Runs that touch are
         treated as one.
@@ -41,7 +41,7 @@ class PageSource(Protocol):
         ...
 
     def finish(self) -> None:
-        """Called once, after the last `read_into`: raise if what was read can't be trusted.
+        """Raise if the pages that were read can't be trusted. Called once, after the last `read_into`.
 
         For example because the process died while it was read. The stream counts only after this
         has returned; the source is not used afterwards.
@@ -50,14 +50,14 @@ class PageSource(Protocol):
 
 
 Piece = tuple[int, Bytes]
-"""An address, and the whole pages that go there."""
+"""An address, and the whole pages to write at that address."""
 
 
 class PageSink(Protocol):
-    """Where the pages of one stream go, for example the memory of a held process.
+    """Receives the pages of one stream, for example into the memory of a process that is being restored.
 
     Both methods are thread-safe and are called out of order, each page at most once. If one
-    raises, the pour stops and its caller gets that error.
+    raises, the restore stops and its caller gets that error.
     """
 
     def write(self, pieces: Sequence[Piece]) -> None:
@@ -74,14 +74,16 @@ class PageSink(Protocol):
 
 
 class Claim(Enum):
-    """A broker's answer for one chunk."""
+    """A `ChunkBroker`'s answer to who stores a chunk."""
 
     KNOWN = "known"
-    """The repository holds it already."""
+    """The repository already holds the chunk."""
     PEER = "peer"
-    """A member of this operation stores it (perhaps the caller, from an earlier claim)."""
+    """A participant of this operation stores the chunk: another node, or the caller after an
+    earlier claim.
+    """
     YOURS = "yours"
-    """The caller must store it."""
+    """The caller must store the chunk."""
 
 
 class ChunkBroker(Protocol):
@@ -93,7 +95,7 @@ class ChunkBroker(Protocol):
     """
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
-        """One answer per id (32 bytes each), in order. Thread-safe.
+        """Decide who stores each chunk, and return one answer per id (32 bytes each), in order. Thread-safe.
 
         `ids` may hold the same id twice: then at most the first of them is YOURS.
         """

@@ -10,17 +10,17 @@ from numpy.typing import NDArray
 from cw_snapshot.errors import InternalError
 
 PAGE_SIZE = 4096
-"""Bytes. The unit of every address, extent and chunk length."""
+"""Size of a page in bytes. Every address, extent and chunk length is a multiple of it."""
 
 ADDRESS_LIMIT = 1 << 64
-"""Addresses are below this."""
+"""The exclusive upper bound of all addresses."""
 
 WORDS_PER_PAGE = PAGE_SIZE // 8
 
 Bytes = bytes | bytearray | memoryview
 
 Run = tuple[int, int]
-"""(start address, bytes), both multiples of `PAGE_SIZE`."""
+"""A range of pages as (start address, bytes), both multiples of `PAGE_SIZE`."""
 
 
 def page_buffer(nbytes: int) -> NDArray[np.uint8]:
@@ -35,7 +35,7 @@ def page_buffer(nbytes: int) -> NDArray[np.uint8]:
 
 
 def round_up(nbytes: int) -> int:
-    """`nbytes` rounded up to whole pages, in bytes."""
+    """Round `nbytes` up to a multiple of the page size."""
     return -(-nbytes // PAGE_SIZE) * PAGE_SIZE
 
 
@@ -51,7 +51,7 @@ def check_runs(runs: Sequence[Run]) -> None:
 
 
 def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
-    """`runs` before and after their byte number `at`, a whole page."""
+    """Split `runs` into the first `at` bytes and the rest. `at` is a multiple of the page size."""
     before, after = [], []
     for start, nbytes in runs:
         here = min(max(at, 0), nbytes)
@@ -64,7 +64,7 @@ def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
 
 
 def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
-    """Slice `runs` into lists of pieces of `unit` bytes in all (the last one may have fewer)."""
+    """Slice `runs` into groups of `unit` bytes each. The last group may be smaller."""
     pieces: list[Run] = []
     room = unit
     for begin, nbytes in runs:
@@ -81,7 +81,7 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
 
 
 def page_addresses(pieces: Sequence[Run]) -> NDArray[np.uint64]:
-    """The address of every page of `pieces`, in order."""
+    """Return the address of every page in `pieces`, in order."""
     starts = np.array([start for start, _ in pieces], dtype=np.uint64)
     counts = np.array([nbytes // PAGE_SIZE for _, nbytes in pieces], dtype=np.int64)
     firsts = np.cumsum(counts) - counts

@@ -1,8 +1,8 @@
-"""Threads that work together and stop together: queues, pools and crews.
+"""Worker threads, queues and buffer pools that all stop at the first failure.
 
-One `PipelineMonitor` belongs to one operation. Its invariant: once `failure` is set, every wait of the
-operation ends at once with `StoppedError`, in whatever thread and for whatever it waits. So no
-thread outlives the operation, and the first failure is the one that is reported.
+Each operation has one `PipelineMonitor`. Once its `failure` is set, every wait of the operation, in any
+thread, ends at once with `StoppedError`. So no thread outlives the operation, and the first failure is the
+one that is reported.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ U = TypeVar("U")
 
 
 class PipelineMonitor:
-    """The lock of an operation, and its first failure."""
+    """The condition variable that an operation's threads share, and the operation's first failure."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
-        """Guards everything shared; notified whenever an awaited condition may have changed."""
+        """The lock for all shared state of the operation. It is notified whenever an awaited condition may
+        have changed.
+        """
         self.failure: BaseException | None = None
         self._reported = False
 
@@ -56,7 +58,7 @@ class PipelineMonitor:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Wraps the operation's public calls: an error inside fails the operation.
+        """Wrap a public call of the operation, so that an error inside the call fails the whole operation.
 
         Raises the first failure if nobody raised it yet, else a `StoppedError` with it as the cause.
         """
@@ -79,7 +81,9 @@ class PipelineMonitor:
 
 
 class WorkQueue(Generic[T]):
-    """A multi-producer, multi-consumer queue. It is unbounded; a `BufferPool` limits its items."""
+    """A multi-producer, multi-consumer queue. It is unbounded: the `BufferPool` of its items limits its
+    length.
+    """
 
     def __init__(self, monitor: PipelineMonitor, items: Iterable[T] = ()) -> None:
         self._monitor = monitor
@@ -93,7 +97,7 @@ class WorkQueue(Generic[T]):
 
     @property
     def empty(self) -> bool:
-        """Whether nothing waits now."""
+        """Whether the queue holds no item now."""
         return not self._items
 
     def close(self) -> None:
@@ -103,14 +107,14 @@ class WorkQueue(Generic[T]):
             self._monitor.changed.notify_all()
 
     def get(self) -> T | None:
-        """The next item, or None when the queue is closed and empty."""
+        """Wait for the next item and return it. Return None once the queue is closed and empty."""
         with self._monitor.changed:
             self._monitor.wait(lambda: bool(self._items) or self._closed)
             return self._items.popleft() if self._items else None
 
 
 class BufferPool(Generic[T]):
-    """Reusable things, made when first needed, at most `limit` of them at any time."""
+    """A pool of at most `limit` reusable buffers, each created when it is first needed."""
 
     def __init__(self, monitor: PipelineMonitor, make: Callable[[], T], limit: int) -> None:
         self._monitor = monitor
@@ -121,12 +125,12 @@ class BufferPool(Generic[T]):
 
     @property
     def available(self) -> bool:
-        """Whether `take` would not wait. The caller holds the monitor's lock."""
+        """Whether `take` would return without waiting. The caller must hold the monitor's lock."""
         return bool(self._free) or self._made < self._limit
 
     @property
     def taken(self) -> int:
-        """How many are in use. The caller holds the monitor's lock."""
+        """The number of buffers in use. The caller must hold the monitor's lock."""
         return self._made - len(self._free)
 
     def take(self) -> T:
@@ -144,11 +148,11 @@ class BufferPool(Generic[T]):
 
     @property
     def capacity(self) -> int:
-        """How many can exist until the next `resize`."""
+        """The most buffers that can exist until the next `resize`."""
         return max(self._limit, self._made)
 
     def resize(self, limit: int) -> None:
-        """Change the limit. Things beyond it are dropped as soon as they are free."""
+        """Change the limit. Buffers beyond it are dropped as soon as they are free."""
         with self._monitor.changed:
             self._limit = limit
             while self._free and self._made > limit:
@@ -158,7 +162,7 @@ class BufferPool(Generic[T]):
 
 
 class WorkerPool(Generic[T]):
-    """Threads that consume a channel until it is closed or the operation fails."""
+    """Threads that process the items of a queue until it is closed or the operation fails."""
 
     def __init__(
         self,
@@ -190,7 +194,9 @@ class WorkerPool(Generic[T]):
                 raise
 
     def join(self) -> None:
-        """Wait until all threads have ended. They do when the channel is closed or the operation fails."""
+        """Wait until all threads have ended, which they do when the queue is closed or the
+        operation fails.
+        """
         for thread in self._threads:
             thread.join()
 
@@ -214,16 +220,16 @@ def run_workers(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Process `items` with a crew. Raise the first failure once all its threads have exited."""
+    """Process `items` in `threads` threads. Raise the first failure once all threads have exited."""
     channel = WorkQueue(monitor, items)
     channel.close()
-    crew = WorkerPool(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
+    workers = WorkerPool(monitor, channel, worker, name=name, threads=threads, worker_init=worker_init)
     try:
         with monitor.reporting():
-            crew.join()
+            workers.join()
             monitor.check()
     finally:
-        crew.join()
+        workers.join()
 
 
 def run_with_prefetch(
@@ -237,10 +243,11 @@ def run_with_prefetch(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Like `run_workers`, but `fetchers` more threads prefetch what the workers need next, in the order of
-    the items: waiting for the store and computing overlap.
+    """Process `items` like `run_workers`, while `fetchers` more threads call `fetch` on the next items in
+    order.
 
-    At most one result for each thread exists at any time.
+    Waiting for the store and computing thus overlap. At most one fetched result per thread exists at any
+    time.
     """
     fetched: WorkQueue[U] = WorkQueue(monitor)
     room = BufferPool(monitor, object, fetchers + threads)
@@ -266,7 +273,7 @@ def run_with_prefetch(
 
     if not left:
         return
-    crew = WorkerPool(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
+    workers = WorkerPool(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
     try:
         run_workers(
             monitor,
@@ -277,10 +284,10 @@ def run_with_prefetch(
             worker_init=worker_init,
         )
         with monitor.reporting():
-            crew.join()
+            workers.join()
             monitor.check()
     finally:
-        crew.join()
+        workers.join()
 
 
 def _summary(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The store under a repository, behind six verbs.
+"""The interface to the object store under a repository: put, put_if_absent, get_range, list, head, delete.
 
 A backend keeps named objects. It knows nothing of chunks, packs or snapshots. What every
 backend promises, and what :mod:`~cw_snapshot.storage` relies on:
@@ -14,10 +14,10 @@ Durability
     What `put`, `put_if_absent` and `delete` did when they return survives a crash of the
     machine. That may take long (an fsync, an upload): call them off the critical path.
 Idempotence
-    `put`, `delete` and the reading verbs may be repeated after any error. `put_if_absent` may
+    `put`, `delete` and all reads may be repeated after any error. `put_if_absent` may
     too, but its answer after an error says less: the try that failed may have created the object.
 Threads
-    All verbs may be called from several threads at once.
+    All methods may be called from several threads at once.
 Errors
     `StoreError` and its kinds (exit 8 or 9) when the store failed. A backend retries what
     is worth retrying by itself, so an error that comes out is permanent for this operation.
@@ -35,7 +35,7 @@ from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.pages import Bytes
 
 REQUEST_THREADS = 8
-"""Threads that fetch small objects. They mostly wait."""
+"""Number of threads that fetch small objects in parallel. They mostly wait for the store."""
 
 _PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _NAME = re.compile(rf"{_PART}(?:/{_PART}){{0,7}}", re.ASCII)
@@ -43,41 +43,42 @@ _PREFIX = re.compile(rf"(?:{_PART}/){{0,7}}", re.ASCII)
 
 
 def is_name(name: str) -> bool:
-    """Whether `name` can name an object."""
+    """Return whether `name` is a valid object name."""
     return _NAME.fullmatch(name) is not None
 
 
 def check_name(name: str) -> None:
-    """Raise `InternalError` unless `name` can name an object."""
+    """Raise `InternalError` unless `name` is a valid object name."""
     if not is_name(name):
         raise InternalError(what=f"{name!r} is not an object name")
 
 
 def check_prefix(prefix: str) -> None:
-    """Raise `InternalError` unless `prefix` is empty or whole parts, each ending with `/`."""
+    """Raise `InternalError` unless `prefix` is empty or consists of name parts that each end with `/`."""
     if not _PREFIX.fullmatch(prefix):
         raise InternalError(what=f"{prefix!r} is not a prefix of object names")
 
 
 @dataclass(frozen=True)
 class StoredObject:
-    """One line of a listing."""
+    """One object in the listing of a store."""
 
     name: str
     size: int
-    """Bytes."""
+    """Size in bytes."""
     modified: float = field(compare=False)
-    """When it was last put, by the store's own clock: seconds since 1970, at worst whole ones. Compare it
-    with that of other objects only, never with a clock of this machine."""
+    """When the object was last written, by the store's clock, in seconds since 1970 (some stores give whole
+    seconds). Compare it only with the times of other objects, never with this machine's clock.
+    """
 
 
 class Backend(ABC):
-    """A store of named objects. See the module for the contract of all verbs."""
+    """A store of named objects. The module's docstring states what every method guarantees."""
 
     @property
     @abstractmethod
     def location(self) -> str:
-        """The store as the user named it, for messages. Holds no secret."""
+        """The store's address as the user gave it, for messages. It contains no secret."""
 
     @abstractmethod
     def put(self, name: str, data: Bytes) -> None:
@@ -96,7 +97,7 @@ class Backend(ABC):
 
     @abstractmethod
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
-        """Exactly `length` bytes from `offset` (both in bytes), or all to the end if None.
+        """Read exactly `length` bytes at `offset`, or everything up to the end if `length` is None.
 
         :raises ObjectMissingError: there is no such object.
         :raises ObjectTooShortError: it ends before `offset + length`, or before `offset`. A short
@@ -105,7 +106,7 @@ class Backend(ABC):
 
     @abstractmethod
     def list(self, prefix: str) -> Iterator[StoredObject]:
-        """All objects whose names begin with `prefix`: "" or whole parts ending with `/`.
+        """List all objects whose names begin with `prefix`, which is empty or ends with `/`.
 
         In no order. An object created or deleted while the listing runs may be in it or not;
         everything else is. Half-written objects never are. A prefix without objects is empty.
@@ -113,32 +114,38 @@ class Backend(ABC):
 
     @abstractmethod
     def head(self, name: str) -> int | None:
-        """The object's size in bytes, or None if there is no such object."""
+        """Return the object's size in bytes, or None if there is no such object."""
 
     @abstractmethod
     def delete(self, name: str) -> None:
         """Remove the object. No error if it is not there."""
 
     def with_cancellation(self, stopped: Callable[[], bool]) -> Backend:
-        """A view of this store for an operation that may abort. Once `stopped()`, verbs raise their error
-        instead of waiting to retry. Several threads call `stopped`."""
+        """Return a view of this store that stops retrying once `stopped()` is true.
+
+        A failed request then raises its error at once, so that an aborted operation ends quickly. `stopped`
+        is called from several threads.
+        """
         return self
 
     def replicas(self, name: str) -> Iterator[Backend]:
-        """If an object is kept in several places: a view of each, for a reader that has found damage."""
+        """Yield one backend for each copy of the object, if the store keeps several. A reader that finds
+        damage tries these.
+        """
         return iter(())
 
     def clock(self) -> float | None:
-        """The store's current time, on the scale of `modified`, or None if unavailable. Stores nothing,
-        because it must also work on a full store."""
+        """Return the store's current time, on the scale of `StoredObject.modified`, or None if it is
+        unavailable. This writes no object, because it must also work on a full store.
+        """
         return None
 
     def keeps_deleted(self) -> bool:
-        """Whether deleted objects are known to keep their space, as in a bucket with versioning."""
+        """Return whether deleted objects are known to keep using space, as in a bucket with versioning."""
         return False
 
     def check_writable(self) -> None:  # noqa: B027  # a store may have nothing to ask beforehand
-        """Check that `put` works before anything depends on it.
+        """Check that `put` works, before anything depends on it.
 
-        :raises StoreError: it can't.
+        :raises StoreError: the store can't be written to.
         """

@@ -6,7 +6,7 @@ place; then the directory is fsynced. Temporary files live in `.tmp`, which no o
 reach; those a crash left behind are swept when they are old.
 
 Without hard links (BeeGFS before 7.4, many FUSE file systems), put_if_absent renames under a lock.
-Directories below the root are held by descriptor while they are used (see :mod:`beneath`).
+Directories below the root are held by descriptor while they are used (see `safe_open.py`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ _FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
 _NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
-"""link(2) documents EPERM; FUSE servers may return anything. Real trouble fails the rename as well."""
+"""Errors that may mean "no hard links here". link(2) documents EPERM, but FUSE servers may return anything.
+After a real fault, the fallback rename fails too.
+"""
 
 
 class StoreUnsuitableError(StoreError):
@@ -57,12 +59,12 @@ class StoreUnsuitableError(StoreError):
 
 
 class DirectoryBackend(Backend):
-    """See the module, and :class:`Backend` for the contract."""
+    """Stores objects as files below a directory. :class:`Backend` states the contract."""
 
     def __init__(
         self, root: Path, *, create: bool = False, stale_after: timedelta = timedelta(days=1)
     ) -> None:
-        """A store at `root`; with `create` the directory is made if it is missing.
+        """Open the store at `root`. With `create`, make the directory if it is missing.
 
         Without `create` nothing ever makes the root: if its file system is not mounted, writing
         fails instead of filling the mount point. Temporary files older than `stale_after` are
@@ -143,7 +145,7 @@ class DirectoryBackend(Backend):
                     raise
 
     def clock(self) -> float | None:
-        """Have the file system record the current time. A file server uses its own clock."""
+        """Touch the root and return its modification time. On a file server that is the server's clock."""
         with self._translating_errors(""):
             os.utime(self._root)
             return self._root.stat().st_mtime
@@ -160,7 +162,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _temporary_file(self) -> Iterator[tuple[Path, int]]:
-        """A new file and its descriptor, which the caller closes; its name is removed in the end."""
+        """Create a temporary file, and yield its path and descriptor. The caller closes the descriptor; the
+        file is unlinked on exit.
+        """
         self._check_root()
         with self._safe_path(f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}", make=True) as path:
             try:
@@ -171,7 +175,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _staged_file(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
-        """A durable temporary file with `data`, and the path it is for; then clean and make durable."""
+        """Write and fsync `data` to a temporary file, and yield its path and the final path. On exit, remove
+        the temporary name and fsync the final directory.
+        """
         check_name(name)
         self._check_root()
         with self._safe_path(name, make=True) as target:
@@ -188,7 +194,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Exclude other writers, as far as the file system's locks reach. A lock ends with its process."""
+        """Lock out other writers, as far as the file system supports locks. The lock is released when its
+        process exits.
+        """
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         descriptor = os.open(self._root / _LOCK, flags, 0o600)
         try:
@@ -242,7 +250,8 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _safe_path(self, name: str, *, make: bool = False) -> Iterator[Path]:
-        """A path for `name` whose directories can't be swapped.
+        """Yield a path for `name` through open directory descriptors, so that nobody can swap a directory on
+        the way.
 
         :param make: durably create missing directories below the root.
         """
@@ -270,7 +279,7 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _translating_errors(self, name: str) -> Iterator[None]:
-        """Turn an OSError into the error the user reads."""
+        """Translate an OSError into the matching `StoreError`."""
         try:
             yield
         except OSError as error:
@@ -292,7 +301,7 @@ class DirectoryBackend(Backend):
 
 
 def _read(descriptor: int, offset: int, length: int) -> Bytes:
-    """Exactly `length` bytes; one system call if the kernel gives them in one."""
+    """Read exactly `length` bytes at `offset`, in one system call if the kernel allows."""
     data = page_buffer(length).data
     done = 0
     while done < length:

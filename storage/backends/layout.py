@@ -1,4 +1,4 @@
-"""Names of objects, and reading and writing objects that are named by their content."""
+"""The names of a repository's objects, and reading objects that are named by their hash."""
 
 from __future__ import annotations
 
@@ -17,24 +17,26 @@ MANIFESTS = "manifests/"
 SNAPSHOTS = "snapshots/"
 KEYS = "keys/"
 SPARE = "spare/"
-"""Copies of the few small objects without which nothing can be read, to be restored by hand."""
+"""Prefix of backup copies of the config and the keys, without which nothing can be read. A user restores them
+by hand.
+"""
 PINS = "pins/"
 TRASH = "trash/"
 PROBES = "probes/"
-"""Short-lived objects that probe the store's capabilities."""
+"""Prefix of short-lived objects that test the store's capabilities."""
 BAD = "bad/"
-"""Marks for snapshots that could not be restored, or were found damaged."""
+"""Prefix of the marks for snapshots that could not be restored, or were found damaged."""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
 def is_digest(text: str) -> bool:
-    """Whether `text` can be the name part of a content-addressed object."""
+    """Return whether `text` has the form of a content digest: 64 hexadecimal digits."""
     return _DIGEST.fullmatch(text) is not None
 
 
 def content_digest(data: Bytes) -> str:
-    """The name part of a content-addressed object: its plain BLAKE3-256 in hexadecimal."""
+    """Return the digest that names an object with this content: its unkeyed BLAKE3-256 in hexadecimal."""
     return blake3(data).hexdigest()
 
 
@@ -63,13 +65,13 @@ def mark_name(job: str, snapshot: str) -> str:
 
 
 def digest_of(name: str) -> str | None:
-    """The digest at the end of an object's name, or None if the name does not end with one."""
+    """Return the digest at the end of an object's name, or None if the name does not end with one."""
     last = name.rpartition("/")[2]
     return last if is_digest(last) else None
 
 
 def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
-    """All of an object of at most `limit` bytes; a larger one raises `damaged` before it is read."""
+    """Read a whole object. Raise `damaged` without reading if it is larger than `limit` bytes."""
     size = backend.head(name)
     if size is None:
         raise ObjectMissingError(name=name, store=backend.location)
@@ -79,7 +81,7 @@ def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[Integri
 
 
 def read_verified(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
-    """Like `read_whole`, and `damaged` is raised unless the content has the hash in its name."""
+    """Read a whole object like `read_whole`, and raise `damaged` unless its hash matches its name."""
     data = read_whole(backend, name, limit=limit, damaged=damaged)
     if content_digest(data) != digest_of(name):
         raise damaged(name=name, what="its hash does not match its name")

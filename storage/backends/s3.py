@@ -1,10 +1,10 @@
-"""A repository in a bucket of an S3 server, by boto3.
+"""The backend for a bucket on an S3 server, using boto3.
 
 Objects are whole: one request stores one, so nothing half-written can ever be seen, and no parts of uploads
 are left behind. `put_if_absent` is a PUT with `If-None-Match: *`; the repository detects servers that ignore
 the header (`capabilities.conditional_writes`).
 
-Every verb retries with randomized backoff while the store is unreachable or overloaded, for up to the
+Every request retries with randomized backoff while the store is unreachable or overloaded, for up to the
 address's `patience`. A store that has never answered gets only a short time: a wrong address is then more
 likely than an outage.
 """
@@ -52,35 +52,37 @@ if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
 _FIRST_CONTACT_TIMEOUT = timedelta(seconds=10)
-"""How long a store that never answered is tried."""
+"""How long to retry a store that has never answered."""
 _SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
 """Seconds between two tries: a store that comes back is noticed after the longest one."""
 _CANCEL_POLL = timedelta(seconds=0.1)
-"""How often a wait checks whether the operation has ended."""
+"""How often the wait between retries checks whether the operation was cancelled."""
 _AUTO_CHECKSUMS = ("crc32", "off", "md5")
-"""What `checksum=auto` tries. Older servers know only MD5, which is slow, and demand it with object lock."""
+"""The checksums that `checksum=auto` tries, in order. Older servers know only MD5, which is slow, and demand
+it with object lock.
+"""
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class _ServerState:
-    """What we have learned about the store, shared by all its views."""
+    """What we have learned about the server. All views of one backend share it."""
 
     uploader: S3Client
     checksum: str
     """The checksum that uploads carry."""
     answers: bool = False
-    """It has responded at least once."""
+    """Whether the server has responded at least once."""
     writable: bool = False
-    """A write has succeeded."""
+    """Whether a write has succeeded."""
     versioned: bool | None = None
     """Whether a delete has left a delete marker; None before the first delete."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class S3Backend(Backend):
-    """See the module, and :class:`Backend` for the contract."""
+    """Stores objects below a prefix of an S3 bucket. :class:`Backend` states the contract."""
 
     def __init__(self, address: S3Address) -> None:
         """Create a client without sending a request.
@@ -91,7 +93,9 @@ class S3Backend(Backend):
         self._stopped: Callable[[], bool] = lambda: False
         with self._translating_errors("connect"):
             self._clients = S3Clients(address)
-        self._found = _ServerState(self._clients.general, "off")  # until the first write has probed the store
+        self._server = _ServerState(
+            self._clients.general, "off"
+        )  # until the first write has probed the store
 
     @property
     def location(self) -> str:
@@ -99,7 +103,7 @@ class S3Backend(Backend):
 
     @property
     def client(self) -> S3Client:
-        """The boto3 client, for anything the verbs don't offer."""
+        """The boto3 client, for requests that `Backend` does not offer."""
         return self._clients.general
 
     def with_cancellation(self, stopped: Callable[[], bool]) -> S3Backend:
@@ -107,7 +111,7 @@ class S3Backend(Backend):
         view._stopped = stopped
         return view
 
-    # --- the verbs --------------------------------------------------------------------------
+    # --- Backend ----------------------------------------------------------------------------
 
     def put(self, name: str, data: Bytes) -> None:
         self._key(name)
@@ -180,12 +184,16 @@ class S3Backend(Backend):
     def delete(self, name: str) -> None:
         key = self._key(name)
         answer = self._retry(lambda: self._request("delete", name, self.client.delete_object, Key=key))
-        self._found.versioned = self._found.versioned or bool(answer.get("DeleteMarker"))
+        self._server.versioned = self._server.versioned or bool(answer.get("DeleteMarker"))
 
     def keeps_deleted(self) -> bool:
-        """Delete responses show this. Until the first one, query the bucket, which not all keys may do."""
-        if self._found.versioned is not None:
-            return self._found.versioned
+        """Return whether the bucket has versioning.
+
+        The response to a delete shows that. Before the first delete we ask the bucket, which some credentials
+        may not do.
+        """
+        if self._server.versioned is not None:
+            return self._server.versioned
         try:
             return "Status" in self._request("get", "versioning", self.client.get_bucket_versioning)
         except StoreError:
@@ -196,23 +204,23 @@ class S3Backend(Backend):
         if not self._negotiate_checksum():
             self._probe()
 
-    # --- what they have in common -----------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------
 
     def _negotiate_checksum(self) -> bool:
-        """Before the first object is stored, find a checksum that the store accepts. Returns whether this
-        call did.
+        """Find an upload checksum that the server accepts, once, before the first write. Return whether this
+        call did the probing.
 
         Some servers refuse the newer ones (https://github.com/boto/boto3/issues/4409), and buckets with a
         default retention refuse uploads without any.
         """
-        with self._found.lock:
-            if self._found.writable:
+        with self._server.lock:
+            if self._server.writable:
                 return False
             wanted = self.address.checksum
             refusals: list[StoreError] = []
             for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
                 with self._translating_errors("connect"):
-                    self._found.uploader, self._found.checksum = self._clients.uploader(checksum), checksum
+                    self._server.uploader, self._server.checksum = self._clients.uploader(checksum), checksum
                 try:
                     self._probe()
                 except StoreError as error:
@@ -220,7 +228,7 @@ class S3Backend(Backend):
                         raise
                     refusals.append(error)
                 else:
-                    self._found.writable = True
+                    self._server.writable = True
                     return True
             if wanted != "auto" and type(refusals[0]) is StoreError:
                 refusals[0].fix = f"remove `checksum={wanted}` from the address: the store may need another."
@@ -237,13 +245,13 @@ class S3Backend(Backend):
             raise StoreError(store=self.location, what=what, evidence=[name])
 
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:
-        more = checksum_arguments(self._found.checksum, data) | conditions
+        more = checksum_arguments(self._server.checksum, data) | conditions
         self._request(
-            "put", name, self._found.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
+            "put", name, self._server.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
         )
 
     def _get(self, name: str, offset: int, length: int | None) -> bytes | None:
-        """None when there is nothing at `offset`, or no object."""
+        """Send one GET. Return None if the object does not exist or ends before `offset`."""
         part = {}
         if offset or length is not None:
             part["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
@@ -262,14 +270,18 @@ class S3Backend(Backend):
         return found
 
     def _list_page(self, begin: str, more: dict[str, str]) -> Any:
-        """One page of a listing. A truncated page must not pass as empty: unlisted data may get deleted."""
+        """Fetch one page of a listing. A response that was cut off must not pass as empty: a prune could then
+        delete data that is needed.
+        """
         page = self._request("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
         if "IsTruncated" not in page:
             raise self._truncated_response(begin)
         return page
 
     def _size(self, answer: Any, name: str) -> int:
-        """The size in a response. A response without one was truncated, unnoticed by the client."""
+        """Return a response's ContentLength. A response without one was cut off without the client
+        noticing.
+        """
         if "ContentLength" not in answer:
             raise self._truncated_response(name)
         return int(answer["ContentLength"])
@@ -278,10 +290,10 @@ class S3Backend(Backend):
         return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
 
     def _request(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
-        """One request."""
+        """Send one request, without retries."""
         with self._translating_errors(f"{verb} {name}"):
             answer = call(Bucket=self.address.bucket, **what)
-        self._found.answers = True
+        self._server.answers = True
         return answer
 
     @contextmanager
@@ -301,7 +313,7 @@ class S3Backend(Backend):
             ) from error
 
     def _retry(self, once: Callable[[], T]) -> T:
-        """Retry until the store answers or `patience` runs out."""
+        """Call `once` until the store answers or the address's `patience` runs out."""
         begun, tries = time.monotonic(), 0
 
         def tried() -> T:
@@ -312,7 +324,7 @@ class S3Backend(Backend):
         def enough(_: object) -> bool:
             limit = (
                 self.address.patience
-                if self._found.answers
+                if self._server.answers
                 else min(_FIRST_CONTACT_TIMEOUT, self.address.patience)
             )
             return self._stopped() or time.monotonic() - begun >= limit.total_seconds()

@@ -8,7 +8,7 @@ Query options, each allowed once:
 `ca`            file with the certificate authorities to trust; without it `AWS_CA_BUNDLE`, then the system's
 `checksum`      `auto` (what the server takes), `crc64nvme`, `crc32`, `off`
 `client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
-`patience`      seconds that one verb is tried again while the store does not answer; 300 without it
+`patience`      seconds that one request is retried while the store does not answer; 300 without it
 
 Keys are never in an address: it is printed, and shown by `ps`.
 """
@@ -31,17 +31,18 @@ CLIENTS = ("auto", "boto3", "obstore")
 PATIENCE = timedelta(minutes=5)
 _OPTIONS = ("endpoint", "region", "path_style", "ca", "checksum", "client", "patience")
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,62}", re.ASCII)
-"""What AWS allows, and what it allowed before 2018.
-https://docs.aws.amazon.com/AmazonS3/latest/userguide/bucketnamingrules.html"""
+"""The bucket names that AWS allows now or allowed before 2018
+(https://docs.aws.amazon.com/AmazonS3/latest/userguide/bucketnamingrules.html).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class S3Address:
-    """See the module."""
+    """A parsed S3 address. The module's docstring describes its options."""
 
     bucket: str
     prefix: str = ""
-    """Empty, or parts that each end with `/`."""
+    """The key prefix: empty, or ending with `/`."""
     endpoint: str | None = None
     region: str | None = None
     path_style: bool | None = None
@@ -51,7 +52,7 @@ class S3Address:
 
     @property
     def location(self) -> str:
-        """For messages."""
+        """The address without options, for messages."""
         where = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
         return f"{where} at {self.endpoint}" if self.endpoint else where
 
@@ -109,7 +110,7 @@ def _options(query: str) -> dict[str, str]:
 
 
 def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
-    """One of the choices; the first is the default."""
+    """Return the value of option `name`, which must be one of `choices`. The first choice is the default."""
     value = given.get(name, choices[0])
     if value not in choices:
         raise ValueError(f"{name} is one of {', '.join(sorted(choices))}, not {value[:20]!r}")

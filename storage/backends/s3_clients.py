@@ -1,4 +1,4 @@
-"""How boto3 is set up for an address."""
+"""Creating and configuring boto3 clients for an S3 address."""
 
 from __future__ import annotations
 
@@ -24,21 +24,23 @@ _AWS = (".amazonaws.com", ".amazonaws.com.cn")
 
 
 class S3Clients:
-    """Makes clients that share one endpoint and one set of keys, and never retry. Not thread-safe."""
+    """Creates boto3 clients that share one endpoint and one set of credentials, and never retry. Not
+    thread-safe.
+    """
 
     def __init__(self, address: S3Address) -> None:
         self._address = address
         self._session = boto3.session.Session()
         self._path_style = address.path_style is not False
         self.general = self._client(CONNECT_TIMEOUT)
-        """For everything but uploads."""
+        """The client for all requests except uploads."""
         self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
         if address.path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
 
     def uploader(self, checksum: str) -> S3Client:
-        """A client for uploads that carry this checksum."""
+        """Create a client for uploads with this kind of checksum."""
         # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
         signed = self._endpoint.scheme != "https" or checksum == "off"
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
@@ -69,8 +71,11 @@ class S3Clients:
 
 
 def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:
-    """After a redirect that names no region, botocore asks for it with HeadBucket; if that is redirected
-    too, it recurses until the stack ends (S3RegionRedirectorv2.get_bucket_region)."""
+    """Stop botocore from following a redirect of HeadBucket.
+
+    After a redirect that names no region, botocore asks for the region with HeadBucket. If that is redirected
+    too, it recurses until the stack overflows (S3RegionRedirectorv2.get_bucket_region).
+    """
     context.setdefault("s3_redirect", {})["redirected"] = True
 
 

@@ -1,4 +1,4 @@
-"""What the errors of an S3 client mean. Pure.
+"""Translating boto3's errors into storage errors. Pure.
 
 Every error becomes one the user can act on. Those that may go away by themselves become
 `StoreUnreachableError`, and only these are worth another try.
@@ -23,7 +23,7 @@ from cw_snapshot.storage.errors import (
 )
 
 ABSENT = frozenset({"NoSuchKey", "404", "NotFound"})
-"""A HEAD has no body, so its code is the status."""
+"""Error codes for a missing object. The response to a HEAD has no body, so its code is the HTTP status."""
 EXISTS = frozenset({"PreconditionFailed", "412"})
 BEYOND_END = frozenset({"InvalidRange", "416"})
 UNSUPPORTED = frozenset({"NotImplemented", "501"})
@@ -56,8 +56,9 @@ _RETRYABLE = frozenset(
         "XAmzContentSHA256Mismatch", "408", "409", "429",
     }
 )  # fmt: skip
-"""Retried, like every status 500 and above. Digests may mismatch after damage in transit.
-https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html"""
+"""Error codes that are retried, as is every status from 500 on. A digest may mismatch after damage in transit
+(https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html).
+"""
 _BROKEN_TLS = re.compile("EOF|BAD_RECORD_MAC|BAD_LENGTH")
 """How OpenSSL reports a connection that broke, which is no fault of the certificate."""
 _NO_KEYS = (
@@ -91,14 +92,14 @@ class BucketElsewhereError(StoreError):
 
 
 def code_of(error: BaseException | None) -> str:
-    """The code of a server's answer; empty when there was none."""
+    """Return the S3 error code of `error`, or "" if the server did not answer."""
     return str(error.response.get("Error", {}).get("Code", "")) if isinstance(error, boto.ClientError) else ""
 
 
 def translate_error(error: Exception, *, store: str, bucket: str, asked: str) -> StoreError:
-    """The error for the user.
+    """Return the `StoreError` that tells the user what a boto3 error means.
 
-    :param asked: the verb and the object.
+    :param asked: the request and the object's name, for the evidence.
     """
     evidence = [f"{asked}: {_one_line(error)}"]
     if isinstance(error, boto.SSLError) and not _BROKEN_TLS.search(str(error)):
@@ -111,8 +112,8 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         return StoreError(store=store, what=_one_line(error), evidence=evidence)
     code = code_of(error)
     status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
-    told = str(error.response.get("Error", {}).get("Message", "")).strip()
-    what = f"{code} {told}".strip()[:300] or f"status {status}"
+    message = str(error.response.get("Error", {}).get("Message", "")).strip()
+    what = f"{code} {message}".strip()[:300] or f"status {status}"
     if code == "NoSuchBucket":
         return BucketNotFoundError(store=store, bucket=bucket, evidence=evidence)
     if code == "RequestTimeTooSkewed":
@@ -142,7 +143,7 @@ def _one_line(error: Exception) -> str:
 
 
 def _reason(error: Exception) -> str:
-    """The innermost cause, which is the only part of a transport error that helps."""
+    """Return the text of the innermost cause, which is the only useful part of a transport error."""
     cause: BaseException = error
     inner = getattr(error, "kwargs", {}).get("error")
     while isinstance(inner, BaseException) and inner is not cause:

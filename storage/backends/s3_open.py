@@ -7,7 +7,7 @@ from cw_snapshot.storage.backends.s3_address import parse_s3
 
 
 def open_s3(url: str) -> S3Backend:
-    """The backend at `url`; sends no request.
+    """Return the backend for an `s3://` address, without sending a request.
 
     :raises UnsupportedUrlError: the address is invalid.
     :raises StoreKeysError: the environment names a profile that does not exist.

@@ -49,7 +49,9 @@ class UploadBody(io.RawIOBase):
         return part
 
     def readinto(self, buffer: Any) -> int:
-        """Where awscrt is installed, botocore has it sign requests, and it reads this way."""
+        """Copy the next bytes into `buffer`. awscrt, which signs botocore's requests if it is installed,
+        reads this way.
+        """
         part = self.read(len(buffer))
         buffer[: len(part)] = part
         return len(part)
@@ -60,7 +62,7 @@ class UploadBody(io.RawIOBase):
 
 
 def checksum_arguments(kind: str, data: Bytes) -> dict[str, str]:
-    """The arguments of `put_object` that send a checksum of `data`.
+    """Return the arguments of `put_object` that send a checksum of `data`.
 
     :param kind: `crc32`, `crc64nvme`, `md5` or `off`.
     :raises ChecksumUnavailableError: the package that computes it is missing.

@@ -25,10 +25,10 @@ class StoreLinkError(StoreError):
 
 
 def open_in(folder: Path, name: str, flags: int) -> int:
-    """Open one name in a folder. A link is followed only if nobody else can have made it.
+    """Open `name` in `folder`. Follow a symbolic link only if no other user can have created it.
 
-    :param folder: from :func:`descriptor_path`.
-    :raises StoreLinkError, OSError: it can't be opened.
+    :param folder: a path from :func:`descriptor_path`.
+    :raises StoreLinkError, OSError: the name can't be opened.
     """
     path = folder / name
     try:
@@ -44,5 +44,7 @@ def open_in(folder: Path, name: str, flags: int) -> int:
 
 
 def descriptor_path(descriptor: int) -> Path:
-    """A path to what a descriptor holds, whatever happens to its names (proc_pid_fd(5))."""
+    """Return a path to the file that `descriptor` has open, valid even if the file is renamed
+    (proc_pid_fd(5)).
+    """
     return Path(f"/proc/self/fd/{descriptor}")

@@ -12,19 +12,21 @@ from cw_snapshot.storage.errors import UnsupportedUrlError
 from cw_snapshot.storage.given_path import given_path
 
 _ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
-"""Possible leftovers of a new file system or an interrupted init."""
+"""Name prefixes that a new repository's folder may already contain: those of a new file system or an
+interrupted init.
+"""
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 
 
 def _has_other_files(folder: Path) -> bool:
-    """Whether a folder is used for something other than a repository."""
+    """Return whether a folder holds files that do not belong to a repository."""
     if not folder.is_dir() or (folder / layout.CONFIG).exists():
         return False
     return any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
 
 
 def open_backend(url: str | Path, *, create: bool = False) -> Backend:
-    """The backend at `url`, a path or `s3://…`. `create` makes what a new repository needs.
+    """Return the backend for `url`, a path or `s3://…`. With `create`, make the directory if it is missing.
 
     :raises UnsupportedUrlError: for any other kind of address.
     """

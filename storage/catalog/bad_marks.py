@@ -1,10 +1,10 @@
-"""Marks for bad snapshots: they could not be restored, or were found damaged.
+"""Marking snapshots and packs as bad, after a restore failed or a verification found damage.
 
-A mark is an empty object. It lives in the repository, so that a job restarted on another machine does not
-retry a snapshot that failed here.
+A snapshot's mark is an empty object. It lives in the repository, so that a job restarted on another machine
+does not retry a snapshot that failed here.
 
-Bad packs are condemned, as in a prune: their chunks stay readable, but takes store them again. Otherwise one
-flipped bit in data that a job never changes would damage all its later snapshots.
+Damaged packs are marked for deletion, as in a prune: their chunks stay readable, but takes store them again.
+Otherwise one flipped bit in data that a job never changes would damage all its later snapshots.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def unmark_bad(repository: Repository, ref: SnapshotRef) -> None:
 
 
 def bad_snapshots(repository: Repository, job: str | None = None) -> set[SnapshotRef]:
-    """All marked snapshots, or those of one job."""
+    """Return the snapshots that are marked as bad, of all jobs or of one."""
     prefix = layout.BAD
     if job is not None:
         check_identity("job id", job)

@@ -1,4 +1,4 @@
-"""In which order the snapshots of a job were taken. Pure.
+"""Ordering the snapshots of a job as they were taken. Pure.
 
 Clocks are unreliable: they get set back, and they differ between machines. So each take records the job's
 existing snapshots (`Commit.before`). Two snapshots may not list each other, if an older version took one or
@@ -21,10 +21,10 @@ _Key = tuple[int, bool, datetime, str]
 
 
 def in_order(commits: Iterable[Commit], now: datetime) -> list[Commit]:
-    """Snapshots by job, and of each job from the oldest to the newest.
+    """Sort snapshots by job, and within each job from oldest to newest.
 
-    :param now: detects wrong times in the future. Such a snapshot counts as old. Otherwise, where only time
-        decides, it would stay the newest until that time arrives.
+    :param now: the current time. A snapshot dated in the future counts as old; otherwise, where only time
+        decides, it would stay the newest until that date.
     """
     ordered: list[Commit] = []
     for _, own in groupby(sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job):
@@ -58,8 +58,10 @@ def _order_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
 
 
 def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
-    """Infer the position of a snapshot with an unreadable commit from the job's other snapshots: it is newer
-    than those that recorded their predecessors and do not list it."""
+    """Return a substitute for an unreadable commit, so that its snapshot can still be ordered.
+
+    The snapshot counts as newer than every snapshot that recorded its predecessors without listing it.
+    """
     # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
     time = snapshot_time(damaged.snapshot).replace(microsecond=999_999)
     incarnation = max((commit.incarnation for commit in known if commit.created <= time), default=0)
@@ -68,9 +70,11 @@ def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
 
 
 def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
-    """The snapshot of a job that may be newer than the last of `ordered`: its time is later, and the last
-    take has not seen it. An older version creates these for a job restarted on another machine, with
-    incarnation 0."""
+    """Return a snapshot that may be newer than the last of `ordered`, or None.
+
+    That is one with a later time which the last take did not see. An older version creates such snapshots,
+    with incarnation 0, for a job that was restarted on another machine.
+    """
     if not ordered:
         return None
     last = ordered[-1]
@@ -83,7 +87,7 @@ def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
 
 
 def timeline(ordered: Iterable[Commit]) -> list[Commit]:
-    """All snapshots in one sequence: in order within a job, by time across jobs."""
+    """Merge all snapshots into one sequence: in take order within a job, and by time across jobs."""
     rows = []
     for _, own in groupby(ordered, key=lambda commit: commit.job):
         commits = list(own)
@@ -92,7 +96,7 @@ def timeline(ordered: Iterable[Commit]) -> list[Commit]:
 
 
 def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
-    """Notes about clock disagreements, one line per snapshot."""
+    """Return one message for each snapshot whose time is in the future or before that of its predecessor."""
     commits = list(ordered)
     notes = []
     for before, commit in pairwise([None, *commits]):

@@ -1,6 +1,6 @@
-"""Whose a snapshot is: `uid:N`, or `kubernetes:NAMESPACE`. What is in doubt is root's.
+"""The owner of a snapshot: `uid:N` or `kubernetes:NAMESPACE`. If the owner is unknown, it is root.
 
-A job is named by owner and id: two owners' snapshots under one id are those of two jobs.
+A job is identified by owner and id, so two owners' snapshots under one id belong to two jobs.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def of_uid(uid: int) -> str:
 
 
 def of_account(user: str) -> str | None:
-    """The owner that a user's name or number stands for on this machine; None for an unknown name."""
+    """Return the owner for a user name or uid on this machine, or None for an unknown name."""
     try:
         return of_uid(int(user) if user.isascii() and user.isdigit() else pwd.getpwnam(user).pw_uid)
     except (KeyError, ValueError):
@@ -28,7 +28,7 @@ def of_account(user: str) -> str | None:
 
 
 def of_user(user: str) -> str:
-    """The owner of a job with this `run --user`."""
+    """Return the owner of a job that was started with `run --user USER`."""
     return (user and of_account(user)) or ROOT
 
 
@@ -40,11 +40,11 @@ def owner_of_commit(commit: Commit) -> str:
 
 
 def latest(job: str, owner: str = "") -> str:
-    """The token for a job's newest snapshot or operation."""
+    """Return the token `latest:JOB[@OWNER]`, which names a job's newest snapshot or operation."""
     return f"{LATEST}{job}@{owner}" if owner else LATEST + job
 
 
 def parse_latest(token: str) -> tuple[str, str | None]:
-    """Job id and owner in `latest:JOB[@OWNER]`. OWNER may also be a user's name or number."""
+    """Return the job id and owner in `latest:JOB[@OWNER]`. OWNER may also be a user name or uid."""
     job, at, owner = token.removeprefix(LATEST).partition("@")
     return job, (of_account(owner) or owner) if at else None

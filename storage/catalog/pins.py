@@ -1,4 +1,4 @@
-"""Pinned snapshots: neither rules nor `rm` delete them.
+"""Pinned snapshots, which neither retention rules nor `rm` delete.
 
 A pin is an empty object `pins/<job>/<snapshot id>`.
 """
@@ -11,7 +11,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef, is_snapshot_id
 
 
 def list_pins(repository: Repository) -> set[SnapshotRef]:
-    """All pinned snapshots, including deleted ones."""
+    """Return all pinned snapshots, including deleted ones whose pin remains."""
     refs = set()
     for found in repository.backend.list(layout.PINS):
         _, job, *rest = found.name.split("/")
@@ -35,5 +35,5 @@ def unpin(repository: Repository, ref: SnapshotRef) -> None:
 
 
 def pin_name(ref: SnapshotRef) -> str:
-    """Name of the object."""
+    """Return the name of the object that pins a snapshot."""
     return f"{layout.PINS}{ref.job}/{ref.snapshot}"

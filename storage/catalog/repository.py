@@ -1,4 +1,6 @@
-"""One repository: opening and creating it, its snapshots, its index."""
+"""The `Repository`: creating and opening one, listing, finding and committing snapshots, and loading the
+index.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,11 @@ from typing import Any
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
+from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.backends.urls import open_backend
-from cw_snapshot.storage.catalog.load_index import OnDamage, load_index
 from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
 from cw_snapshot.storage.catalog.owners import LATEST, owner_of_commit, parse_latest
-from cw_snapshot.storage.catalog.trash import TrashEntry
+from cw_snapshot.storage.catalog.trash import TrashEntry, boot_clock, marked_among, read_trash
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.encryption.keyring import Keyring, UnlockedKey
 from cw_snapshot.storage.encryption.keys import Argon2Cost, Secret, WrappingSecret
@@ -36,6 +38,7 @@ from cw_snapshot.storage.errors import (
     SnapshotAmbiguousError,
     SnapshotNotFoundError,
     StoreNotPermittedError,
+    UnsupportedFormatError,
 )
 from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.commit import (
@@ -51,29 +54,37 @@ from cw_snapshot.storage.format.commit import (
 )
 from cw_snapshot.storage.format.config import RepositoryConfig, decode_config, encode_config, new_config
 from cw_snapshot.storage.format.index import MAX_INDEX_SIZE, ChunkIndex, IndexedPack, decode_index
+from cw_snapshot.storage.format.packs import read_footer
 from cw_snapshot.storage.pages import Bytes
 
 _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
+_LISTING_TRIES = 8
 MAX_PREDECESSORS = 256
-"""Most predecessors that a commit lists."""
+"""The most earlier snapshots that a commit lists in `before`."""
+
+OnDamage = Callable[[IntegrityError], None]
 
 
 class Repository:
-    """Chunks, packs, indexes and manifests in one place. Holds no state but its config: thread-safe."""
+    """An open repository. It holds no state but its config, and so is thread-safe."""
 
     def __init__(self, backend: Backend, config: RepositoryConfig, opened_by: str | None = None) -> None:
         self.backend = backend
         self.config = config
         self.opened_by = opened_by
-        """Id of the key that opened it, if it is encrypted and one did."""
+        """The id of the key that unlocked the repository, or None."""
         self.sealer = RepositoryCipher(config.repository_id, config.master)
-        """Everything stored passes through it."""
+        """Encrypts and decrypts the repository's objects; changes nothing if the repository is not
+        encrypted.
+        """
         self.warn: OnDamage = lambda _: None
-        """Called for non-fatal damage."""
+        """Called with the error of each damaged object that does not stop the operation."""
         self.deleting: Callable[[SnapshotRef], AbstractContextManager[dict[str, Any]]]
         self.deleting = lambda _: nullcontext({})
-        """Surrounds each deletion of a snapshot. Yields a record, whose `outcome` may be set."""
+        """A context manager around each deletion of a snapshot, for the audit log. It yields a record whose
+        `outcome` may be set.
+        """
 
     @classmethod
     def init(
@@ -179,7 +190,7 @@ class Repository:
         raise InternalError(what="no free snapshot id was found")
 
     def predecessors(self, job: str) -> tuple[str, ...]:
-        """`Commit.before` for the job's next snapshot."""
+        """Return the ids of the job's newest snapshots, for `Commit.before` of its next one."""
         before = self.list_snapshots(job)
         if len(before) > MAX_PREDECESSORS:
             before = self.history(job)[-MAX_PREDECESSORS:]
@@ -193,7 +204,7 @@ class Repository:
         return self._create(commit.ref.name, encode_commit(commit, self.sealer))
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
-        """All snapshots, or those of one job, by job and id."""
+        """List all snapshots, or those of one job, sorted by job and id."""
         prefix = layout.SNAPSHOTS
         if job is not None:
             check_identity("job id", job)
@@ -206,14 +217,17 @@ class Repository:
         return sorted(refs)
 
     def history(self, job: str) -> list[SnapshotRef]:
-        """A job id's snapshots, damaged ones too, in the order of their takes, whatever clocks say."""
+        """List the snapshots under a job id, including damaged ones, in the order of their takes, regardless
+        of clocks.
+        """
         known, damaged = self._commits_of(job)
         return _ordered([*known, *damaged])
 
     def history_for(self, token: str) -> list[SnapshotRef]:
-        """The history of the job in `latest:JOB[@OWNER]`. A damaged commit may be any owner's.
+        """Return the history of the job that `latest:JOB[@OWNER]` names. Damaged commits are included, since
+        their owner is unknown.
 
-        :raises SeveralOwnersError: the token must name one.
+        :raises SeveralOwnersError: several owners have used the job id, and the token names none.
         """
         job, owner = parse_latest(token)
         known, damaged = self._commits_of(job)
@@ -223,7 +237,7 @@ class Repository:
         return _ordered([*own, *damaged]) if own or not known else []
 
     def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
-        """The readable commits under a job id, and stand-ins for the damaged ones."""
+        """Return the readable commits under a job id, and placeholders for the damaged ones."""
         refs = self.list_snapshots(job)
         found = self._read_each(refs)
         known = [commit for commit in found if isinstance(commit, Commit)]
@@ -235,10 +249,10 @@ class Repository:
         return known, damaged
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
-        """The commit of `ref`, checked.
+        """Read and verify the commit of `ref`.
 
-        :raises SnapshotNotFoundError: there is none (any more).
-        :raises CommitDamagedError: it can't be trusted.
+        :raises SnapshotNotFoundError: the snapshot does not exist.
+        :raises CommitDamagedError: the commit is damaged.
         """
         try:
             data = layout.read_whole(
@@ -249,13 +263,13 @@ class Repository:
         return decode_commit(data, ref, self.sealer)
 
     def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
-        """The commits of `refs` that still exist, in order, and the errors of damaged ones."""
+        """Return the commits of `refs` that still exist, in order, and the errors of damaged ones."""
         found = self._read_each(refs)
         commits = [commit for commit in found if isinstance(commit, Commit)]
         return commits, [error for error in found if isinstance(error, IntegrityError)]
 
     def _read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
-        """For each: its commit, its error, or None if it is gone."""
+        """Read commits in parallel. Return for each ref its commit, its error, or None if it was deleted."""
 
         def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
             try:
@@ -269,7 +283,7 @@ class Repository:
             return list(pool.map(read, refs))
 
     def find(self, token: str) -> SnapshotRef:
-        """The one snapshot that `token` names: an id, a name, `latest:JOB[@OWNER]`, or an id prefix.
+        """Return the snapshot that `token` names: an id, a name, `latest:JOB[@OWNER]`, or an id prefix.
 
         A whole id or name wins over a prefix of another id. The latest is the newest that is not marked as
         bad; if all are, the newest.
@@ -298,10 +312,10 @@ class Repository:
     def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
         if name == "latest" or is_snapshot_id(name):
-            raise NameTakenError(name=name, why="it means something else")
+            raise NameTakenError(name=name, why="`latest` and snapshot ids are reserved")
         for commit in self.read_commits(self.list_snapshots())[0]:
             if commit.name == name:
-                raise NameTakenError(name=name, why=f"{commit.job}/{commit.snapshot} is")
+                raise NameTakenError(name=name, why=f"{commit.job}/{commit.snapshot} has that name")
 
     def delete_snapshot(self, ref: SnapshotRef) -> None:
         """Delete the commit object: the snapshot no longer exists. Its chunks stay until a prune.
@@ -335,18 +349,18 @@ class Repository:
     # --- index ------------------------------------------------------------------------------
 
     def read_index(self, digest: str) -> list[IndexedPack]:
-        """One index object, checked."""
+        """Read and verify one index object."""
         name = layout.index_name(digest)
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.sealer)
 
     def list_indexes(self) -> Sequence[str]:
-        """Digests of all index objects."""
+        """Return the digests of all index objects."""
         digests = (layout.digest_of(found.name) for found in self.backend.list(layout.INDEXES))
         return [digest for digest in digests if digest is not None]
 
     def list_packs(self) -> dict[str, int]:
-        """Size in bytes of every pack object, by digest."""
+        """Return the size in bytes of every pack, by digest."""
         packs = {}
         for found in self.backend.list(layout.PACKS):
             digest = layout.digest_of(found.name)
@@ -357,23 +371,98 @@ class Repository:
     def load_index(
         self, on_damage: OnDamage | None = None, trash: Iterable[TrashEntry] | None = None
     ) -> ChunkIndex:
-        """All index objects in one, compared with the packs that are really there.
+        """Load all index objects into one `ChunkIndex`, and compare it with the packs that exist.
 
-        A pack that is gone or has the wrong size counts as lost, one that a prune will delete as condemned: a
-        take stores their chunks again instead of relying on them.
+        A take does not rely on a pack that is missing, has the wrong size or is marked for deletion: it
+        stores those chunks again.
 
-        The content of a damaged index object is read from the packs, and can be restored, but no take relies
-        on it. `repo verify` reports it, and a prune waits until it is repaired.
+        The content of a damaged index object is read from the packs' footers. Its chunks can be restored, but
+        no take relies on them. `repo verify` reports the damage, and a prune refuses to run until it is
+        repaired.
 
-        :param on_damage: called with each index object's error, instead of `warn`.
-        :param trash: the entries that condemn; None for all there are.
-        :raises UnsupportedFormatError: a newer version has written an index object, and there is no
-            `on_damage`.
+        :param on_damage: called with the error of each damaged index object, instead of `warn`.
+        :param trash: the trash entries to apply; None reads all of them.
+        :raises UnsupportedFormatError: a newer version wrote an index object, and there is no `on_damage`.
         """
-        return load_index(self, on_damage, trash)
+        loaded = boot_clock()
+        damage: list[IntegrityError] = []
+        packs = self._read_indexes(damage.append)
+        for error in damage:
+            if on_damage is None and isinstance(error, UnsupportedFormatError):
+                raise error
+            (on_damage or self.warn)(error)
+        # In this order: a prune deletes packs before their entry, so one that was marked is either
+        # in an entry or not listed any more.
+        if trash is None:
+            trash = read_trash(self.backend, self.sealer)
+        # Listed after the indexes were read: a pack is durable before an index names it.
+        sizes = self.list_packs()
+        marked = marked_among(trash, packs.keys())
+        if damage:
+            unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
+            found, _ = self.read_footers(unindexed)
+            packs.update((pack.digest, pack) for pack in found)
+            # No index object that others can read names them, and perhaps none ever will.
+            marked = {*marked, *unindexed}
+        lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
+        complete = sizes.keys() <= packs.keys()
+        return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
+
+    def _read_indexes(self, on_damage: OnDamage) -> dict[str, IndexedPack]:
+        """Read all index objects and return their packs, even if prunes and takes replace index objects
+        meanwhile.
+        """
+
+        def read(digest: str) -> list[IndexedPack] | IntegrityError:
+            try:
+                return self.read_index(digest)
+            except IntegrityError as error:
+                return error
+
+        packs: dict[str, IndexedPack] = {}
+        done: set[str] = set()
+        pool = ThreadPoolExecutor(REQUEST_THREADS)
+        try:
+            for turn in range(_LISTING_TRIES + 1):
+                # At least twice: a listing that runs during a replacement may miss both the old and the new.
+                again = turn == 0
+                digests = [digest for digest in self.list_indexes() if digest not in done]
+                for digest, found in zip(digests, pool.map(read, digests), strict=True):
+                    if isinstance(found, ObjectMissingError) and turn < _LISTING_TRIES:
+                        again = True
+                        continue
+                    if isinstance(found, IntegrityError):
+                        on_damage(found)
+                    else:
+                        packs.update((pack.digest, pack) for pack in found)
+                    done.add(digest)
+                if not again:
+                    break
+        finally:
+            pool.shutdown(cancel_futures=True)
+        return packs
+
+    def read_footers(self, sizes: Mapping[str, int]) -> tuple[list[IndexedPack], list[IntegrityError]]:
+        """Read the footers of packs that no index describes. Return their contents, and the errors of
+        unreadable ones.
+
+        :param sizes: the size in bytes of each pack, by digest.
+        """
+
+        def read(digest: str) -> IndexedPack | IntegrityError:
+            try:
+                footer = read_footer(self.backend, pack_name(digest), sizes[digest], self.sealer)
+            except IntegrityError as error:
+                return error
+            return IndexedPack(digest, sizes[digest], footer.entries, footer.salt)
+
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            results = list(pool.map(read, sorted(sizes)))
+        packs = [found for found in results if isinstance(found, IndexedPack)]
+        return packs, [found for found in results if isinstance(found, IntegrityError)]
 
     def lost_pack_error(self, digest: str, size: int) -> IntegrityError:
-        """The error for a lost pack: it is missing or has the wrong size."""
+        """Return the error for a pack that is missing or does not have the indexed `size`."""
         name = layout.pack_name(digest)
         found = self.backend.head(name)
         if found is None:

@@ -1,4 +1,4 @@
-"""Which snapshots to keep: restic's rules, applied per job, which is an id and an owner. Pure.
+"""Retention: deciding which snapshots to keep, by restic's rules, separately for each job id and owner. Pure.
 
 A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one; while there
 are fewer such days, also the oldest snapshot of all, so that a job's history is as long as it can be. A
@@ -18,22 +18,26 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 @dataclass(frozen=True)
 class RetentionCandidate:
-    """A snapshot as the rules see it."""
+    """What the retention rules know about one snapshot."""
 
     ref: SnapshotRef
     created: datetime
-    """Aware."""
+    """The timezone-aware creation time."""
     pinned: bool = False
     good: bool = True
-    """Whether it can be restored. A bad one counts for no rule, and expires once a newer good one exists."""
+    """Whether the snapshot has no bad mark. A bad one counts for no rule, and expires once a newer good one
+    exists.
+    """
     rival: bool = False
-    """It may be the newest: its time suggests so, and nothing contradicts that."""
+    """Whether the snapshot may be the job's newest although it is not ordered last
+    (`order.possibly_newer`).
+    """
     owner: str = ""
 
 
 @dataclass(frozen=True)
 class RetentionPolicy:
-    """How many to keep of each kind; 0 for a rule that is not used. Without any rule everything stays."""
+    """How many snapshots each rule keeps; 0 turns a rule off. Without any rule, all snapshots are kept."""
 
     last: int = 0
     hourly: int = 0
@@ -44,21 +48,21 @@ class RetentionPolicy:
     within: timedelta | None = None
     """Keep everything within this time of the job's newest snapshot."""
     zone: tzinfo = UTC
-    """Where hours, days, weeks (from Monday), months and years begin."""
+    """The time zone in which hours, days, weeks (from Monday), months and years begin."""
 
     @property
     def empty(self) -> bool:
-        """No rule is used."""
+        """Whether all rules are off."""
         return self.within is None and not any(count for _, count, _ in _counting_rules(self))
 
 
 @dataclass(frozen=True)
 class RetentionDecision:
-    """The decision for one snapshot."""
+    """Whether one snapshot is kept, and why."""
 
     ref: SnapshotRef
     reasons: tuple[str, ...]
-    """Why it stays: `pinned`, `newest`, or the names of rules. None: it goes."""
+    """Why the snapshot is kept: `pinned`, `newest`, or the names of rules. If empty, it is deleted."""
 
     @property
     def stays(self) -> bool:
@@ -68,20 +72,20 @@ class RetentionDecision:
 def apply_retention(
     candidates: Iterable[RetentionCandidate], policy: RetentionPolicy, now: datetime
 ) -> list[RetentionDecision]:
-    """One verdict for each snapshot.
+    """Decide for each snapshot whether to keep it, and return the decisions in the same order.
 
-    :param candidates: by job id and owner, then from the oldest to the newest; so are the verdicts.
+    :param candidates: grouped by job id and owner, each group from oldest to newest.
     """
-    verdicts = []
+    decisions = []
     for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner)):
-        verdicts += _decide_for_job(list(snapshots), policy, now)
-    return verdicts
+        decisions += _decide_for_job(list(snapshots), policy, now)
+    return decisions
 
 
 def _decide_for_job(
     snapshots: list[RetentionCandidate], policy: RetentionPolicy, now: datetime
 ) -> list[RetentionDecision]:
-    """`snapshots` are those of one job, from the oldest to the newest."""
+    """Apply the rules to the snapshots of one job, given from oldest to newest."""
     reasons: dict[SnapshotRef, list[str]] = {found.ref: [] for found in snapshots}
     for found in snapshots:
         if found.pinned:
@@ -120,7 +124,7 @@ Period = Callable[[datetime], Hashable] | None
 
 
 def _counting_rules(policy: RetentionPolicy) -> tuple[tuple[str, int, Period], ...]:
-    """Name, count and period of each."""
+    """Return the name, count and period of each rule that keeps a number of snapshots."""
     return (
         ("last", policy.last, None),
         # When clocks are set back, one hour comes twice.

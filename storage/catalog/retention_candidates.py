@@ -1,4 +1,4 @@
-"""The snapshot facts that retention rules need: creation times, pins, marks."""
+"""Loading what the retention rules need to know about snapshots: creation times, pins and marks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 def load_candidates(
     repository: Repository, refs: Sequence[SnapshotRef], damaged: Callable[[IntegrityError], None]
 ) -> list[RetentionCandidate]:
-    """The snapshots that are still there, by job id and owner, and from the oldest to the newest.
+    """Load those of `refs` that still exist, grouped by job id and owner, each group from oldest to newest.
 
     :param damaged: called for a commit that can't be read; if it returns, that snapshot is left out.
     """

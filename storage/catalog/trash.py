@@ -1,11 +1,11 @@
-"""What prunes have condemned, and how long it stays available.
+"""The trash: packs and manifests that are marked for deletion, and how long they stay available.
 
-A prune does not delete unneeded data at once. It writes a *trash entry* that names it, and a later prune
-deletes it when the entry's grace is over and no snapshot needs it. Takes that begin after the entry was
-written do not rely on what it names; those that began earlier commit before the grace is over, or check again
-(:mod:`~cw_snapshot.storage.write.safe_commit`).
+A prune does not delete unneeded data at once. It writes a *trash entry* that names the data, and a later
+prune deletes it when the entry's grace period is over and no snapshot needs it. Takes that begin after the
+entry was written do not rely on what it names; those that began earlier commit within the grace period, or
+check again (`write/safe_commit.py`).
 
-    trash/<32 hex digits>   one sealed JSON object: grace, packs, manifests
+An entry is `trash/<32 hex digits>`: a checksummed JSON object with grace period, packs and manifests.
 """
 
 from __future__ import annotations
@@ -38,30 +38,32 @@ SCHEMA = "cw-snapshot/trash/1"
 MAX_TRASH_SIZE = 32 << 20
 """Largest trash entry that a reader accepts, in bytes."""
 MAX_NAMES = 100_000
-"""Objects that one entry names; more need several."""
+"""The most objects that one entry names. More objects need several entries."""
 FEW_NAMES = 32
-"""Objects that an entry of less than 4 KiB names."""
+"""The number of objects in an entry for a nearly full store: it stays below 4 KiB."""
 
 SHORTEST_GRACE = timedelta(hours=1)
-"""Minimum time between condemning and deleting, unless nobody else uses the repository. Writers rely on this
-without knowing the grace of any prune."""
+"""Minimum time between marking and deleting, unless nobody else uses the repository. Writers rely on this
+without knowing the grace period of any prune.
+"""
 
 
 def boot_clock() -> float:
-    """Seconds since boot, including suspend."""
+    """Return the seconds since boot, including time in suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def trusted_seconds() -> float:
-    """How long a read of the trash stays valid. The rest of the shortest grace allows for clocks with
-    one-second resolution and for responses in flight."""
+    """Return how long a read of the trash stays valid: three quarters of the shortest grace period. The rest
+    allows for clocks with one-second resolution and for responses in flight.
+    """
     return SHORTEST_GRACE.total_seconds() * 3 / 4
 
 
 def store_clock(backend: Backend) -> float:
-    """The store's current time, taken from a probe object.
+    """Return the store's current time, read from a probe object that this call writes.
 
-    :raises StoreFullError: there is no room for it, and the store has no other clock.
+    :raises StoreFullError: there is no room for the probe, and the store has no other clock.
     """
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     try:
@@ -81,7 +83,7 @@ def store_clock(backend: Backend) -> float:
 
 
 def may_delete(backend: Backend) -> bool:
-    """Whether our keys may delete at all: those of an append-only repository may not."""
+    """Return whether our credentials may delete objects. Those for an append-only repository may not."""
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     backend.put(name, b"1")
     try:
@@ -93,27 +95,27 @@ def may_delete(backend: Backend) -> bool:
 
 @dataclass(frozen=True)
 class TrashEntry:
-    """What one prune has condemned."""
+    """The packs and manifests that one prune has marked for deletion."""
 
     name: str
-    condemned: float
-    """When, by the store's clock."""
+    marked: float
+    """When the entry was written, by the store's clock."""
     grace: float
-    """Seconds after that during which none of it is deleted."""
+    """Seconds after `marked` during which nothing in the entry is deleted."""
     packs: frozenset[str] = frozenset()
     manifests: frozenset[str] = frozenset()
-    """Digests."""
+    """The digests of the manifests; `packs` has those of the packs."""
     damage: IntegrityError | None = None
-    """Why the entry is unreadable. It may then name anything."""
+    """The error, if the entry is unreadable. Such an entry must be assumed to name every pack."""
 
     @property
     def deletable_at(self) -> float:
         """The earliest time for deletion, by the store's clock."""
-        return self.condemned + self.grace
+        return self.marked + self.grace
 
 
-def read_trash(backend: Backend, sealer: RepositoryCipher, known: Collection[str] = ()) -> list[TrashEntry]:
-    """All entries but those whose names are `known`.
+def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str] = ()) -> list[TrashEntry]:
+    """Read all trash entries, except those whose names are in `known`.
 
     An unreadable entry is listed with its `damage`. It must not block takes or restores. It deletes nothing,
     because no prune can read it either.
@@ -125,7 +127,7 @@ def read_trash(backend: Backend, sealer: RepositoryCipher, known: Collection[str
         with suppress(ObjectMissingError):  # a prune has just finished it
             try:
                 data = layout.read_whole(backend, found.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError)
-                entries.append(decode_trash(data, found.name, found.modified, sealer))
+                entries.append(decode_trash(data, found.name, found.modified, cipher))
             except ObjectMissingError:
                 raise
             except IntegrityError as error:
@@ -134,7 +136,7 @@ def read_trash(backend: Backend, sealer: RepositoryCipher, known: Collection[str
 
 
 def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Collection[str]:
-    """Those of `packs` that `entries` condemn."""
+    """Return the digests that `entries` mark for deletion, or all of `packs` if an entry is unreadable."""
     entries = list(entries)
     if any(entry.damage for entry in entries):
         return packs
@@ -143,28 +145,29 @@ def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Colle
 
 def mark_for_deletion(
     backend: Backend,
-    sealer: RepositoryCipher,
+    cipher: RepositoryCipher,
     grace: timedelta,
     packs: Sequence[str],
     manifests: Sequence[str],
 ) -> int:
-    """Write entries that name these digests, packs first, and return how many were named. A nearly full store
-    gets only a few; deleting those makes room for more.
+    """Write trash entries that name these packs and then these manifests, and return how many were named.
 
-    :raises StoreFullError: not even that fits.
+    A nearly full store gets only a few names; deleting those objects makes room for more.
+
+    :raises StoreFullError: not even a small entry fits.
     """
     names = [("packs", digest) for digest in packs] + [("manifests", digest) for digest in manifests]
 
     def write(part: Sequence[tuple[str, str]]) -> None:
         document = {
             "schema": SCHEMA,
-            "repository": sealer.repository_id,
+            "repository": cipher.repository_id,
             "grace_ms": int(grace.total_seconds() * 1000),
             "packs": [digest for kind, digest in part if kind == "packs"],
             "manifests": [digest for kind, digest in part if kind == "manifests"],
         }
         name = f"{layout.TRASH}{secrets.token_hex(16)}"
-        backend.put(name, sealer.encrypt(encode_with_checksum(document), name))
+        backend.put(name, cipher.encrypt(encode_with_checksum(document), name))
 
     for at in range(0, len(names), MAX_NAMES):
         try:
@@ -175,14 +178,14 @@ def mark_for_deletion(
     return len(names)
 
 
-def decode_trash(data: Bytes, name: str, modified: float, sealer: RepositoryCipher) -> TrashEntry:
+def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:
     """Parse the trash entry `name`, which the store lists with the time `modified`.
 
     :raises TrashDamagedError: it is not a trash entry, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = bytes(sealer.decrypt(data, name))
+        data = bytes(cipher.decrypt(data, name))
         document = parse_object(data)
         fields = JsonFields(document)
         schema = fields.text("schema")
@@ -190,11 +193,11 @@ def decode_trash(data: Bytes, name: str, modified: float, sealer: RepositoryCiph
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
         owner = fields.text("repository")
-        if owner != sealer.repository_id:
-            raise ForeignObjectError(name=name, found=owner[:80], expected=sealer.repository_id)
+        if owner != cipher.repository_id:
+            raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
         return TrashEntry(
             name=name,
-            condemned=modified,
+            marked=modified,
             grace=fields.number("grace_ms") / 1000,
             packs=_digests(fields, "packs"),
             manifests=_digests(fields, "manifests"),

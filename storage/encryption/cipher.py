@@ -1,10 +1,10 @@
-"""Sealing: encrypts and authenticates the bytes of an encrypted repository.
+"""Encrypting and decrypting chunks (`PackCipher`) and all other objects (`RepositoryCipher`).
 
-AES-256-GCM. The repository has one random master key; each object has a random salt, and HKDF-SHA256 derives
-the object's key from both. So no writer has to remember a counter, and no nonce repeats: in a pack it is the
-offset, and every other object is sealed in one piece.
+The cipher is AES-256-GCM. The repository has one random master key; each object has a random salt, and
+HKDF-SHA256 derives the object's key from both. So no writer has to remember a counter, and no nonce repeats:
+in a pack the nonce is the chunk's offset, and every other object is encrypted in one piece.
 
-A repository without encryption has a `RepositoryCipher` without a key, which leaves all bytes as they are.
+A repository without encryption has ciphers without a key, which leave all bytes as they are.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from cw_snapshot.storage.pages import Bytes
 KEY_SIZE = 32
 SALT_SIZE = 32
 TAG_SIZE = 16
-"""Bytes that sealing adds to each part."""
+"""Size of the authentication tag that encryption adds to each chunk or object, in bytes."""
 
 MAX_PLAINTEXT_SIZE = (1 << 31) - 1
-"""Bytes that one call of the library seals."""
+"""The most bytes that the cryptography library encrypts in one call."""
 
 _MAGIC = b"CWSNSEAL"
 _VERSION = 1
 _HEADER = struct.Struct("<8sII32s")
 _ZERO_NONCE = bytes(12)
-"""The nonce of a key that seals one thing."""
+"""The nonce for a key that encrypts only one message."""
 
 _AUTHENTICATION_FAILED = (
     "it was changed, or belongs to another object or repository: the key does not open it"
@@ -41,30 +41,33 @@ _NOT_ENCRYPTED = "it is not encrypted, but this repository is"
 
 
 def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
-    """A key of `KEY_SIZE` bytes that reveals nothing about `secret` or its other keys."""
+    """Derive a key of `KEY_SIZE` bytes that reveals nothing about `secret` or other keys derived from it."""
     info = f"cw-snapshot/{purpose}/1".encode()
     return HKDF(algorithm=SHA256(), length=KEY_SIZE, salt=salt, info=info).derive(secret)
 
 
 class PackCipher:
-    """Seals the parts of one pack, each at its offset."""
+    """Encrypts and decrypts the chunks and the footer of one pack, each bound to its offset."""
 
     def __init__(self, master: bytes | None, salt: bytes) -> None:
         self.salt = salt
-        """Empty for a pack that is not encrypted."""
+        """The pack's salt; empty if the pack is not encrypted."""
         self.overhead = TAG_SIZE if salt else 0
-        """Bytes that sealing adds to a part."""
+        """Bytes that encryption adds to each chunk and to the footer."""
         self._cipher = AESGCM(derive_key(master, salt, "pack")) if master and salt else None
 
     def encrypt(self, part: Bytes, offset: int, target: memoryview) -> None:
-        """Write `part`, sealed, to `target`, which is `overhead` bytes longer and does not overlap it."""
+        """Encrypt a chunk or footer into `target`, which must be `overhead` bytes longer and must not overlap
+        `part`.
+        """
         if self._cipher is None:
             target[:] = part
         else:
             self._cipher.encrypt_into(*self._aead_arguments(offset, part), target)
 
     def decrypt(self, part: Bytes, offset: int) -> Bytes:
-        """What was sealed at `offset`; `part` itself where nothing is encrypted.
+        """Decrypt the chunk or footer that is stored at `offset`. Return `part` itself if the pack is not
+        encrypted.
 
         :raises ValueError: the bytes, the pack or the offset are wrong.
         """
@@ -99,7 +102,7 @@ class PackCipher:
 
 
 class RepositoryCipher:
-    """Seals the objects of one repository."""
+    """Encrypts and decrypts the whole objects of one repository, and creates the cipher for each pack."""
 
     def __init__(self, repository_id: str, master: bytes | None = None) -> None:
         """:param master: the repository's key, `KEY_SIZE` bytes; None for one without encryption."""
@@ -111,24 +114,25 @@ class RepositoryCipher:
         return self._master is not None
 
     def encrypt(self, data: Bytes, what: str) -> Bytes:
-        """`data` as it is stored.
+        """Encrypt a whole object. Return `data` unchanged if the repository is not encrypted.
 
-        :param what: the object's kind, with its name where that must not change: it opens as nothing else.
-        :raises ValueError: it is larger than `MAX_PLAINTEXT_SIZE`.
+        :param what: the object's kind or name. It is authenticated, so the object can't be passed off as
+            another.
+        :raises ValueError: `data` is larger than `MAX_PLAINTEXT_SIZE`.
         """
         if self._master is None:
             return data
         if len(data) > MAX_PLAINTEXT_SIZE:
-            raise ValueError(f"{len(data)} bytes can't be sealed in one piece")
+            raise ValueError(f"{len(data)} bytes can't be encrypted in one piece")
         header = _HEADER.pack(_MAGIC, _VERSION, 0, secrets.token_bytes(SALT_SIZE))
         return header + self._object_cipher(header).encrypt(
             _ZERO_NONCE, data, self._associated_data(header, what)
         )
 
     def decrypt(self, data: Bytes, what: str) -> Bytes:
-        """The original bytes of a sealed object.
+        """Decrypt and authenticate a whole object.
 
-        :raises ValueError: `data` is not what `seal` gave for `what` in this repository.
+        :raises ValueError: `data` is not what `encrypt` returned for `what` in this repository.
         """
         if self._master is None:
             return data
@@ -138,21 +142,21 @@ class RepositoryCipher:
         if _HEADER.unpack(header)[1] != _VERSION:
             raise ValueError(f"version {_HEADER.unpack(header)[1]} of its encryption is not known")
         try:
-            sealed = memoryview(data)[_HEADER.size :]
+            encrypted = memoryview(data)[_HEADER.size :]
             return self._object_cipher(header).decrypt(
-                _ZERO_NONCE, sealed, self._associated_data(header, what)
+                _ZERO_NONCE, encrypted, self._associated_data(header, what)
             )
         except InvalidTag as error:
             raise ValueError(_AUTHENTICATION_FAILED) from error
 
     def for_new_pack(self) -> PackCipher:
-        """The sealer for a new pack."""
+        """Return the cipher for a new pack, with a random salt."""
         return PackCipher(self._master, secrets.token_bytes(SALT_SIZE) if self._master else b"")
 
     def for_pack(self, salt: bytes) -> PackCipher:
-        """The sealer for the pack with this salt.
+        """Return the cipher for the existing pack that has this salt.
 
-        :raises ValueError: it is encrypted, and the repository is not, or the other way round.
+        :raises ValueError: only one of pack and repository is encrypted.
         """
         if bool(salt) != self.encrypts:
             raise ValueError(_NOT_ENCRYPTED if self.encrypts else _AUTHENTICATION_FAILED)

@@ -32,22 +32,22 @@ from cw_snapshot.storage.pages import Bytes
 
 @dataclass(frozen=True)
 class UnlockedKey:
-    """A master key, and the key object that gave it."""
+    """A repository's master key, and the id of the key object from which it was unwrapped."""
 
     master: bytes = field(repr=False)
     key_id: str | None
-    """None if the master key itself was given."""
+    """None if the caller supplied the master key directly."""
 
 
 class Keyring:
-    """The objects below `keys/`."""
+    """Lists, unlocks, adds and removes the key objects below `keys/`."""
 
     def __init__(self, backend: Backend, repository_id: str) -> None:
         self._backend = backend
         self._repository_id = repository_id
 
     def list(self) -> tuple[list[StoredKey], list[IntegrityError]]:
-        """All keys, oldest first, and the errors of unreadable ones."""
+        """Return all keys, oldest first, and the errors of unreadable ones."""
         found, problems = [], []
         for entry in list(self._backend.list(layout.KEYS)):
             try:
@@ -65,7 +65,7 @@ class Keyring:
         return sorted(found, key=lambda key: (key.created, key.id)), problems
 
     def unlock(self, secrets: Sequence[Secret]) -> UnlockedKey:
-        """The master key, by the first of `secrets` that opens any key.
+        """Return the master key, unwrapped with the first of `secrets` that fits any key.
 
         :raises KeyNeededError: there are no secrets.
         :raises WrongKeyError: none matches.
@@ -90,7 +90,7 @@ class Keyring:
         )
 
     def find_key_id(self, secret: WrappingSecret) -> str | None:
-        """The id of a key that `secret` opens."""
+        """Return the id of a key that `secret` unlocks, or None."""
         return next((key.id for key in self.list()[0] if key.unwrap(secret) is not None), None)
 
     def add(

@@ -35,7 +35,7 @@ MAX_LABEL_LENGTH = 200
 
 _PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
 _ZERO_NONCE = bytes(12)
-"""The nonce of a key that seals one thing."""
+"""The nonce for a key that encrypts only one message."""
 
 _MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
 """Higher than any of our keys needs. Write access to the store must not be enough to keep readers busy
@@ -48,14 +48,14 @@ class Passphrase:
 
     data: bytes = field(repr=False)
     origin: str
-    """Where it came from, for messages."""
+    """The file or variable that the passphrase came from, for messages."""
 
     kind = "passphrase"
 
 
 @dataclass(frozen=True)
 class KeyFile:
-    """At least `MIN_KEY_FILE_SIZE` random bytes, in whatever form."""
+    """The content of a key file: at least `MIN_KEY_FILE_SIZE` random bytes, in any encoding."""
 
     data: bytes = field(repr=False)
     origin: str
@@ -76,7 +76,9 @@ Secret = WrappingSecret | MasterKey
 
 @dataclass(frozen=True)
 class Argon2Cost:
-    """The cost of trying one passphrase, as RFC 9106 recommends for low-memory machines."""
+    """The cost of hashing one passphrase with Argon2id. The defaults are RFC 9106's for low-memory
+    machines.
+    """
 
     memory_kib: int = 64 << 10
     passes: int = 3
@@ -85,19 +87,19 @@ class Argon2Cost:
 
 @dataclass(frozen=True)
 class StoredKey:
-    """A key object."""
+    """A parsed key object: the master key, wrapped by one passphrase or key file."""
 
     id: str
     kind: str
-    """`passphrase` or `key file`."""
+    """The kind of secret that unlocks the key: `passphrase` or `key file`."""
     label: str
     created: datetime
-    """UTC."""
+    """When the key was added, in UTC."""
     repository_id: str
     document: dict[str, Any] = field(repr=False)
 
     def unwrap(self, secret: WrappingSecret) -> bytes | None:
-        """The master key, or None if `secret` does not open it."""
+        """Return the master key, or None if `secret` is not this key's secret."""
         if secret.kind != self.kind:
             return None
         wrapped = bytes.fromhex(self.document["wrapped"])
@@ -116,7 +118,7 @@ def wrap_key(
     label: str = "",
     effort: Argon2Cost | None = None,
 ) -> tuple[str, bytes]:
-    """Id and bytes of a new key object, which lets `secret` open the repository."""
+    """Wrap the master key with `secret`, and return the id and bytes of the new key object."""
     effort = effort or Argon2Cost()
     kdf: dict[str, Any] = {"algorithm": _KEY_FILE, "salt": secrets.token_hex(SALT_SIZE)}
     if isinstance(secret, Passphrase):
@@ -170,7 +172,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
 
 
 def _secret_kind(name: str, kdf: JsonFields) -> str:
-    """The kind of secret that these parameters are for."""
+    """Validate the key derivation parameters, and return the kind of secret that they are for."""
     kdf.hex("salt", SALT_SIZE)
     algorithm = kdf.text("algorithm")
     if algorithm == _KEY_FILE:
@@ -201,5 +203,7 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
 
 
 def _associated_data(document: dict[str, Any]) -> bytes:
-    """The key object without the wrapped key. Any change to it is detected."""
+    """Return the fields that are authenticated with the wrapped key, so that any change to them is
+    detected.
+    """
     return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})

@@ -1,4 +1,4 @@
-"""Byte planes: the bytes of a chunk of numbers, sorted by their place in the number.
+"""Byte planes: a chunk of numbers, rearranged so that the n-th bytes of all numbers lie together.
 
 Floating-point numbers of a tensor have similar exponents and random fractions. Byte by byte a compressor sees
 little of that; the plane of the highest bytes shrinks to less than half. The other planes are stored as they
@@ -24,7 +24,7 @@ from cw_snapshot.storage.format.native import LIBRARY, address
 from cw_snapshot.storage.pages import Bytes
 
 Planes = NDArray[np.uint8]
-"""Shape (bytes of a word, words)."""
+"""An array with one row for each byte position, and one column for each number."""
 
 _SIZES = {width: struct.Struct(f"<{width}I") for width in (2, 4)}
 
@@ -35,9 +35,9 @@ for _split in _SPLIT.values():
 
 
 def split(data: Bytes, width: int, room: NDArray[np.uint8] | None = None) -> Planes:
-    """The planes of words of `width` bytes; `data` is made of whole words.
+    """Split `data`, which consists of whole words of `width` bytes, into byte planes.
 
-    :param room: at least as many bytes, where the planes are made; new memory if None.
+    :param room: a buffer at least as large as `data` for the result; allocated if None.
     """
     planes = np.empty(len(data), np.uint8) if room is None else room[: len(data)]
     planes = planes.reshape(width, -1)
@@ -46,7 +46,7 @@ def split(data: Bytes, width: int, room: NDArray[np.uint8] | None = None) -> Pla
 
 
 def join(lower: Planes, highest: Bytes, target: memoryview) -> memoryview:
-    """A frame, written to the beginning of `target`.
+    """Write the stored form of the planes to the beginning of `target`, and return a view of it.
 
     :param lower: all planes but that of the highest bytes.
     :param highest: that plane, compressed, and shorter by more than the sizes need.

@@ -17,11 +17,11 @@ from cw_snapshot.storage.pages import Bytes
 ID_BYTES = 32
 
 Ids = NDArray[np.uint64]
-"""Chunk ids, shape (n, 4), the id's bytes in order in memory."""
+"""An array of chunk ids with shape (n, 4). Each row holds one id's bytes in order."""
 
 
 def chunk_id(data: Bytes, key: bytes) -> bytes:
-    """The id of a chunk. Releases the GIL while it hashes."""
+    """Return the id of a chunk: its keyed BLAKE3 hash. Releases the GIL while it hashes."""
     return blake3(data, key=key).digest()
 
 
@@ -35,12 +35,12 @@ def ids_from_list(ids: Sequence[bytes]) -> Ids:
 
 
 def id_hex(row: Ids) -> str:
-    """One row as hexadecimal digits."""
+    """Format one chunk id as hexadecimal digits."""
     return np.ascontiguousarray(row).tobytes().hex()
 
 
 def unique_ids(ids: Ids) -> tuple[Ids, NDArray[np.int64]]:
-    """The distinct ids in order of first appearance, and each row's position among them."""
+    """Return the distinct ids in order of first appearance, and each input row's position among them."""
     if not len(ids):
         return ids, np.zeros(0, dtype=np.int64)
     order = np.lexsort(ids.T)

@@ -1,8 +1,8 @@
-"""Where chunks begin and end. Pure: pages in, cuts out.
+"""Content-defined chunking: finding where chunks begin and end. Pure.
 
 A chunk is a run of consecutive data pages. It ends
 
-- after a page whose mix has log2(average / 4096) zero bits,
+- after a page whose hash (its "mix") has log2(average / 4096) zero bits,
 - at a gap between addresses,
 - before a ZERO page,
 - at the maximum size.
@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from cw_snapshot.storage.pages import PAGE_SIZE, WORDS_PER_PAGE
 
 MAX_CHUNK_SIZE = 16 << 20
-"""Bytes. No repository may be configured to make larger chunks, no reader accepts them."""
+"""The largest chunk size in bytes that a repository may be configured with, and that a reader accepts."""
 
 # One word out of each 512 bytes, off the word where headers and length fields like to sit.
 _SAMPLE_OFFSET = 5
@@ -37,14 +37,16 @@ _ZERO_BLOCK = 64
 
 @dataclass(frozen=True)
 class ChunkerParams:
-    """How a repository cuts. Two repositories cut alike only with the same parameters."""
+    """The chunking parameters of a repository. Equal data gives equal chunks only with equal parameters."""
 
     average: int = 128 << 10
-    """Bytes, a power of two, at least one page."""
+    """Average chunk size in bytes: a power of two, at least one page."""
     maximum: int = 1 << 20
-    """Bytes, whole pages, from `average` to `MAX_CHUNK_SIZE`."""
+    """Largest chunk size in bytes: whole pages, from `average` to `MAX_CHUNK_SIZE`."""
     seed: int = 0
-    """64 bits that enter every mix, so that chunk lengths reveal nothing without the config."""
+    """64 bits that seed every page's hash, so that chunk lengths reveal nothing to somebody without the
+    config.
+    """
 
     def __post_init__(self) -> None:
         if self.average < PAGE_SIZE or self.average & (self.average - 1):
@@ -57,7 +59,9 @@ class ChunkerParams:
 
 @dataclass(frozen=True)
 class ChunkBoundaries:
-    """Extents of one call of `cut`, in address order; arrays of equal length."""
+    """The chunks and runs of zero pages (extents) that `find_boundaries` found, as parallel arrays in address
+    order.
+    """
 
     first: NDArray[np.int64]
     """Index of the extent's first page in the pages given."""
@@ -73,10 +77,11 @@ class ChunkBoundaries:
 def find_boundaries(
     pages: NDArray[np.uint64], addresses: NDArray[np.uint64], params: ChunkerParams, *, last: bool
 ) -> ChunkBoundaries:
-    """Cut `pages`, shape (n, 512), at `addresses`, shape (n,), ascending; n is at least 1.
+    """Divide pages into chunks and runs of zero pages.
 
-    Pages left open by the call before come first. `last` says that nothing follows: no chunk
-    stays open.
+    :param pages: shape (n, 512), n at least 1. Pages that the previous call left open come first.
+    :param addresses: the address of each page, ascending.
+    :param last: no pages follow, so no chunk stays open.
     """
     count = len(pages)
     natural, zero = _classify(pages, params)
@@ -99,7 +104,7 @@ def find_boundaries(
 def _classify(
     pages: NDArray[np.uint64], params: ChunkerParams
 ) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-    """For every page: does a chunk end after it, and is it all zero?"""
+    """Return two flags for every page: whether a chunk ends after it, and whether it is all zero."""
     samples = np.ascontiguousarray(pages[:, _SAMPLE_OFFSET::_SAMPLE_STRIDE].T)
     mix = np.full(len(pages), params.seed, dtype=np.uint64)
     for column in samples:
@@ -133,5 +138,5 @@ def _split_long(
 
 
 def as_pages(buffer: NDArray[np.uint8]) -> NDArray[np.uint64]:
-    """View whole pages of bytes as the words that `cut` reads, shape (n, 512), without a copy."""
+    """View a buffer of whole pages as 64-bit words with shape (n, 512), without a copy."""
     return buffer.view(np.dtype("<u8")).reshape(-1, WORDS_PER_PAGE)

@@ -1,4 +1,6 @@
-"""How a chunk's bytes are stored: one codec byte per chunk, decided when it is written."""
+"""Compressing and decompressing chunks. The writer chooses a codec for each chunk and records it in
+one byte.
+"""
 
 from __future__ import annotations
 
@@ -31,26 +33,28 @@ _MATCH_ONLY_LEVEL = -5
 """A zstd level that only finds repeated strings."""
 
 _NO_MATCH_LEVEL = -(1 << 17)
-"""The lowest level of zstd."""
+"""The lowest zstd level, which does not search for repeated strings."""
 
 _LITERALS, _COMPRESSED = 1002, 1
 """ZSTD_c_literalCompressionMode and ZSTD_ps_enable (zstd.h), which Python has no names for."""
 
 SAMPLE_BYTES = 4 << 10
-"""The middle of a chunk, which decides how the whole is stored."""
+"""Size of the sample from the middle of a chunk that decides the chunk's codec."""
 
 _NON_NUMERIC_RATIO = 0.6
-"""A sample that zstd makes this small is text, code or a table, not numbers with random fractions."""
+"""A sample that zstd compresses to this ratio or less is text, code or a table, not floating-point
+numbers.
+"""
 
 _RATIO_TOLERANCE = 0.02
-"""How much the compression of neighbouring tensor parts varies, as a share of a chunk."""
+"""How much the compression ratio may differ between neighbouring chunks of one tensor."""
 
 _MAX_USEFUL_RATIO = 0.97
-"""Compressed data is kept if it is at most this share of the raw size."""
+"""A chunk is stored compressed only if that shrinks it to this ratio or less."""
 
 
 class Codec(IntEnum):
-    """The codec byte."""
+    """How a chunk is compressed. The value is stored in the pack's footer."""
 
     RAW = 0
     ZSTD = 1
@@ -80,7 +84,7 @@ class Compressor:
     def compress(
         self, data: memoryview, effort: CompressionEffort = CompressionEffort.USUAL
     ) -> tuple[Codec, Bytes]:
-        """The codec chosen and the bytes to store.
+        """Compress a chunk, and return the chosen codec and the bytes to store.
 
         :param data: a chunk that is no longer needed: the result may overwrite it.
         """
@@ -108,9 +112,10 @@ class Compressor:
         return self._exponents(self._planes[-1].data)
 
     def _resembles_previous(self, codec: Codec, share: float, data: memoryview, packed: Bytes) -> bool:
-        """Whether a chunk, `packed` like the previous one (which shrank to `share`), is of the same kind.
+        """Return whether the previous chunk's codec suits this chunk too, so that no sampling is needed.
 
-        Most neighbours are, and need no more samples.
+        :param share: the previous chunk's compression ratio.
+        :param packed: this chunk, compressed with that codec.
         """
         left = len(packed) / len(data)
         if codec is Codec.ZSTD:
@@ -121,7 +126,7 @@ class Compressor:
         return abs(left - share) <= _RATIO_TOLERANCE and _ratio(self._exponents, lower) > _MAX_USEFUL_RATIO
 
     def _choose_codec(self, data: memoryview, effort: CompressionEffort) -> Codec:
-        """The codec that compresses the middle of the chunk best."""
+        """Return the codec that best compresses a sample from the middle of the chunk."""
         sample = _middle(data)
         if effort is CompressionEffort.LEAST:
             return Codec.ZSTD if _ratio(self._quick, sample) <= _NON_NUMERIC_RATIO else Codec.RAW
@@ -144,12 +149,13 @@ def _middle(data: memoryview) -> memoryview:
 
 
 def _ratio(compress: Callable[[Bytes], bytes], sample: Bytes) -> float:
-    """A sample's compressed size as a share of its raw size, at most 1."""
+    """Return a sample's compressed size divided by its raw size, at most 1."""
     return min(1.0, len(compress(sample)) / len(sample))
 
 
 def huffman_compressor() -> Callable[[Bytes], bytes]:
-    """Makes Huffman-only zstd frames, without match search: exponents repeat only by chance.
+    """Return a function that makes zstd frames with Huffman coding only. Searching for matches is wasted on
+    exponents, which repeat only by chance.
 
     zstd's lowest levels skip the search, but by default they skip Huffman coding too.
     """
@@ -167,13 +173,13 @@ LIBRARY.ZSTD_freeDCtx.argtypes = [ctypes.c_void_p]
 
 @dataclass(frozen=True)
 class FrameBatch:
-    """Several chunks as they are stored; arrays of equal length."""
+    """Several compressed chunks (frames) in one buffer, described by parallel arrays."""
 
     data: Bytes
     at: NDArray[np.uint32]
-    """Where in `data` each begins."""
+    """The offset of each frame in `data`."""
     stored: NDArray[np.uint32]
-    """Bytes, as `raw`."""
+    """The compressed size of each chunk in bytes; `raw` has the uncompressed size."""
     codec: NDArray[np.uint8]
     raw: NDArray[np.uint32]
 

@@ -1,6 +1,6 @@
-"""The commit: the one object that makes a snapshot a snapshot, created last.
+"""The commit object: it is created last, and a snapshot exists exactly when its commit does.
 
-Its name is `snapshots/<job>/<snapshot id>`; its bytes are one sealed JSON object.
+Its name is `snapshots/<job>/<snapshot id>`, and its content is one checksummed JSON object.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _CREATED = "%Y-%m-%dT%H:%M:%S.%fZ"
 
 @dataclass(frozen=True, order=True)
 class SnapshotRef:
-    """A snapshot by job and id, as `list` shows it."""
+    """Identifies a snapshot by its job id and snapshot id."""
 
     job: str
     snapshot: str
@@ -51,28 +51,30 @@ class SnapshotRef:
 
 @dataclass(frozen=True)
 class NodeManifest:
-    """One node's part of a snapshot."""
+    """A commit's reference to the manifest of one node."""
 
     node: str
     digest: str
     """The manifest object's digest, 64 hexadecimal digits."""
     size: int
-    """Bytes of the manifest object."""
+    """The size of the manifest object in bytes."""
 
     @property
     def ref(self) -> ManifestRef:
-        """What a `TreeReader` is opened with."""
+        """The reference with which a `TreeReader` opens this manifest."""
         return ManifestRef(self.digest, self.size)
 
 
 @dataclass(frozen=True)
 class Commit:
+    """The content of a commit object: a snapshot's identity and the manifests of its nodes."""
+
     job: str
     snapshot: str
     incarnation: int
     """0 for the job as it was started, one more after each restore."""
     created: datetime
-    """UTC."""
+    """When the snapshot was committed, in UTC."""
     nodes: tuple[NodeManifest, ...]
     indexes: tuple[str, ...] = ()
     """Digests of the index objects that were written for this snapshot."""
@@ -90,7 +92,9 @@ class Commit:
 
 
 def check_identity(kind: str, value: str, longest: int = MAX_IDENTITY_LENGTH) -> None:
-    """Raise `BadIdentityError` unless `value` can be a job id, a label or (longer) a node name."""
+    """Raise an error unless `value` is a valid job id, snapshot name or node name of at most `longest`
+    characters.
+    """
     if len(value) > longest or not _IDENTITY.fullmatch(value):
         raise BadIdentityError(kind=kind, value=value[:200], longest=longest)
 
@@ -103,22 +107,22 @@ def is_snapshot_id(text: str) -> bool:
 
 
 def new_snapshot_id(now: datetime) -> str:
-    """An id for a snapshot made at `now` (aware): UTC time and 8 random hexadecimal digits."""
+    """Return a new snapshot id: the timezone-aware time `now` in UTC, and 8 random hexadecimal digits."""
     return f"{now.astimezone(UTC).strftime(_ID_TIME)}-{secrets.token_hex(4)}"
 
 
 def snapshot_time(snapshot: str) -> datetime:
-    """When a snapshot was made, to the second, by its id.
+    """Return the creation time that a snapshot id contains, to the second.
 
     :raises ValueError: the id or its date is invalid.
     """
     return datetime.fromisoformat(snapshot.partition("-")[0])
 
 
-def encode_commit(commit: Commit, sealer: RepositoryCipher) -> Bytes:
-    """The bytes of the commit object.
+def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
+    """Return the bytes of the commit object.
 
-    :raises BadIdentityError: job, name or a node can't be used.
+    :raises CwError: the job id, the snapshot's name or a node's name is invalid.
     :raises ValueError: the summary is not JSON, or the commit is larger than a reader accepts.
     """
     check_identity("job id", commit.job)
@@ -128,7 +132,7 @@ def encode_commit(commit: Commit, sealer: RepositoryCipher) -> Bytes:
         check_identity("node name", entry.node, MAX_NODE_LENGTH)
     document: dict[str, Any] = {
         "schema": SCHEMA,
-        "repository": sealer.repository_id,
+        "repository": cipher.repository_id,
         "job": commit.job,
         "snapshot": commit.snapshot,
         "incarnation": commit.incarnation,
@@ -141,20 +145,20 @@ def encode_commit(commit: Commit, sealer: RepositoryCipher) -> Bytes:
         "before": list(commit.before),
         "summary": dict(commit.summary),
     }
-    data = sealer.encrypt(encode_with_checksum(document), commit.ref.name)
+    data = cipher.encrypt(encode_with_checksum(document), commit.ref.name)
     if len(data) > MAX_COMMIT_SIZE:
         raise ValueError(f"the commit would have {len(data)} bytes; {MAX_COMMIT_SIZE} are allowed")
     return data
 
 
-def decode_commit(data: bytes, ref: SnapshotRef, sealer: RepositoryCipher) -> Commit:
+def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Commit:
     """Parse the commit object of `ref`.
 
     :raises CommitDamagedError: it is not a commit, or not that of `ref`, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = bytes(sealer.decrypt(data, ref.name))
+        data = bytes(cipher.decrypt(data, ref.name))
         document = parse_object(data)
         fields = JsonFields(document)
         schema = fields.text("schema")
@@ -162,8 +166,8 @@ def decode_commit(data: bytes, ref: SnapshotRef, sealer: RepositoryCipher) -> Co
             raise UnsupportedFormatError(name=ref.name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
         owner = fields.text("repository")
-        if owner != sealer.repository_id:
-            raise ForeignObjectError(name=ref.name, found=owner[:80], expected=sealer.repository_id)
+        if owner != cipher.repository_id:
+            raise ForeignObjectError(name=ref.name, found=owner[:80], expected=cipher.repository_id)
         commit = _parse_commit(fields)
         if commit.ref != ref:
             raise ValueError(f"it is that of {commit.ref.name}")

@@ -1,4 +1,6 @@
-"""How hard a take compresses. Cheap to import: every command reads it with the settings."""
+"""The compression setting of a take. Every command imports this module with the settings, so it must stay
+light.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +8,10 @@ from enum import Enum, StrEnum
 
 
 class CompressionEffort(Enum):
-    """How much time to spend on a chunk."""
+    """How much CPU time to spend on compressing a chunk."""
 
     LEAST = "least"
-    """Only what shrinks a lot: tensors stay as they are, and are only copied in a restore."""
+    """Compress only data that shrinks a lot. Tensors are stored raw, so a restore only copies them."""
     USUAL = "usual"
     MOST = "most"
     """Three times as slow as the usual effort. Tensors gain nothing; other data shrinks by a tenth."""
@@ -23,7 +25,7 @@ class Compression(StrEnum):
     SMALL = "small"
 
     def effort(self, *, uploads_wait: bool) -> CompressionEffort:
-        """How long to work on the next chunks.
+        """Return the effort to spend on the next chunks.
 
         :param uploads_wait: full packs wait for the store, so there is spare CPU time.
         """

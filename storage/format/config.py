@@ -1,7 +1,7 @@
-"""The config object: what a repository is and how it cuts and names chunks.
+"""The config object: a repository's id, and its parameters for chunking and hashing.
 
-Without a key, only the id of an encrypted repository is readable. Its chunking and naming parameters would
-let others test whether it holds known pages.
+Without a key, only the id of an encrypted repository is readable. The parameters would let others test
+whether it holds pages that they know.
 """
 
 from __future__ import annotations
@@ -38,23 +38,25 @@ Unlock = Callable[[str], bytes]
 
 @dataclass(frozen=True)
 class RepositoryConfig:
-    """Immutable after init, except for the store's probed capabilities."""
+    """The content of the config object. It does not change after `repo init`."""
 
     repository_id: str
-    """32 hexadecimal digits; manifests, indexes and commits carry it."""
+    """The repository's random id, 32 hexadecimal digits. Every manifest, index and commit contains it."""
     chunker: ChunkerParams
     key: bytes = field(repr=False)
-    """32 bytes that key the chunk ids."""
+    """The 32-byte key of the hash that gives chunks their ids."""
     conditional_writes: bool
     """Whether the store honours put_if_absent; some servers always report success."""
     master: bytes | None = field(default=None, repr=False)
-    """Key of everything in an encrypted repository, else None. Never in the config object."""
+    """The master key of an encrypted repository, else None. It is never stored in the config object."""
 
 
 def new_config(
     chunker: ChunkerParams | None = None, *, conditional_writes: bool, encrypt: bool = False
 ) -> RepositoryConfig:
-    """The config of a new repository, with a random id, keys and (unless `chunker` is given) seed."""
+    """Return the config of a new repository, with a random id, random keys and, unless `chunker` is given, a
+    random seed.
+    """
     return RepositoryConfig(
         repository_id=secrets.token_hex(ID_SIZE),
         chunker=chunker or ChunkerParams(seed=secrets.randbits(64)),
@@ -78,8 +80,8 @@ def encode_config(config: RepositoryConfig) -> bytes:
     }
     if config.master is None:
         return encode_with_checksum({**outside, "version": VERSION, **inside})
-    sealed = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
-    encryption = {"algorithm": ENCRYPTION, "sealed": sealed.hex()}
+    encrypted = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
+    encryption = {"algorithm": ENCRYPTION, "sealed": encrypted.hex()}
     return encode_with_checksum({**outside, "version": ENCRYPTED_VERSION, "encryption": encryption})
 
 
@@ -114,8 +116,8 @@ def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
         raise ConfigDamagedError(name=name, what=str(error)) from error
 
 
-def _decrypt(sealed: str, sealer: RepositoryCipher) -> dict[str, Any]:
-    return parse_object(bytes(sealer.decrypt(bytes.fromhex(sealed), _KIND)))
+def _decrypt(encrypted: str, cipher: RepositoryCipher) -> dict[str, Any]:
+    return parse_object(bytes(cipher.decrypt(bytes.fromhex(encrypted), _KIND)))
 
 
 def _parse_config(

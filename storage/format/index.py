@@ -1,4 +1,4 @@
-"""Where chunks are: the index object of one take on one node, and all of them in memory.
+"""The index, which says in which pack each chunk is: the stored index objects, and their union in memory.
 
     header  magic, version, number of packs, number of entries, repository id
     packs   one record per pack: digest, size of the object, number of entries; of an encrypted one its salt
@@ -45,11 +45,11 @@ _ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
 
 _KIND = "index"
 _INTERIM = 0xFFFF_FFFF
-"""The mark of a pack whose writer had not finished."""
+"""The value of a pack's `mark` field if its writer had not finished when it was indexed."""
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
 
-# Real hashes never give more distinct ids than this with the same first word.
+# Real hashes never give more distinct ids than this that share their first 64 bits.
 _MAX_PREFIX_COLLISIONS = 256
 
 
@@ -59,47 +59,47 @@ class IndexedPack:
 
     digest: str
     size: int
-    """Bytes of the whole object."""
+    """The size of the pack object in bytes."""
     entries: Entries
     salt: bytes
-    """Empty unless the pack is encrypted."""
+    """The pack's encryption salt; empty if it is not encrypted."""
     interim: bool = False
-    """Indexed before its writer finished. The writer may run for hours more."""
+    """Whether the pack was indexed before its writer finished. The writer may run for hours more."""
 
 
-def encode_index(packs: Sequence[IndexedPack], sealer: RepositoryCipher, *, unique: bool = False) -> Bytes:
-    """The bytes of an index object over `packs`.
+def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, unique: bool = False) -> Bytes:
+    """Return the bytes of an index object that lists `packs`.
 
     Without encryption, the same packs in any order give the same bytes.
 
     :param unique: add random bytes, so that the result is never the same.
     """
     packs = sorted(packs, key=lambda pack: pack.digest)
-    version, record = _version_and_record(sealer)
+    version, record = _version_and_record(cipher)
     table = np.zeros(len(packs), dtype=record)
     for row, pack in zip(table, packs, strict=True):
         row["digest"] = np.frombuffer(bytes.fromhex(pack.digest), dtype=np.uint8)
         row["size"] = pack.size
         row["count"] = len(pack.entries)
         row["mark"] = _INTERIM if pack.interim else 0
-        if sealer.encrypts:
+        if cipher.encrypts:
             row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
     if unique:
         table["mark"][:1] = secrets.randbelow(_INTERIM)
     total = int(table["count"].sum(dtype=np.uint64))
-    header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(sealer.repository_id))
+    header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(cipher.repository_id))
     data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
-    return sealer.encrypt(data, _KIND)
+    return cipher.encrypt(data, _KIND)
 
 
-def decode_index(data: Bytes, name: str, sealer: RepositoryCipher) -> list[IndexedPack]:
+def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[IndexedPack]:
     """Parse the index object `name`. The entries are views of `data`, or of what it was decrypted to.
 
     :raises IndexDamagedError: it is not an index, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        data = sealer.decrypt(data, _KIND)
+        data = cipher.decrypt(data, _KIND)
     except ValueError as error:
         raise IndexDamagedError(name=name, what=str(error)) from error
     if len(data) < _HEADER.size:
@@ -107,11 +107,11 @@ def decode_index(data: Bytes, name: str, sealer: RepositoryCipher) -> list[Index
     magic, version, pack_count, total, owner = _HEADER.unpack_from(data)
     if magic != _MAGIC:
         raise IndexDamagedError(name=name, what="it does not begin like an index")
-    supported, record = _version_and_record(sealer)
+    supported, record = _version_and_record(cipher)
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    if owner.hex() != sealer.repository_id:
-        raise ForeignObjectError(name=name, found=owner.hex(), expected=sealer.repository_id)
+    if owner.hex() != cipher.repository_id:
+        raise ForeignObjectError(name=name, found=owner.hex(), expected=cipher.repository_id)
     entries_at = _HEADER.size + pack_count * record.itemsize
     if len(data) != entries_at + total * ENTRY_SIZE:
         raise IndexDamagedError(name=name, what="its size does not match its header")
@@ -125,7 +125,7 @@ def decode_index(data: Bytes, name: str, sealer: RepositoryCipher) -> list[Index
         part = entries[begin : begin + count]
         if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
             raise IndexDamagedError(name=name, what="a pack has an invalid size")
-        salt = row["salt"].tobytes() if sealer.encrypts else b""
+        salt = row["salt"].tobytes() if cipher.encrypts else b""
         Footer(part, salt).check(size, name, IndexDamagedError)
         packs.append(
             IndexedPack(row["digest"].tobytes().hex(), size, part, salt, int(row["mark"]) == _INTERIM)
@@ -134,9 +134,11 @@ def decode_index(data: Bytes, name: str, sealer: RepositoryCipher) -> list[Index
     return packs
 
 
-def _version_and_record(sealer: RepositoryCipher) -> tuple[int, np.dtype[np.void]]:
-    """Version, and the record of a pack."""
-    return (ENCRYPTED_VERSION, _ENCRYPTED_PACK) if sealer.encrypts else (VERSION, _PACK)
+def _version_and_record(cipher: RepositoryCipher) -> tuple[int, np.dtype[np.void]]:
+    """Return the format version and the dtype of a pack's record. Both depend on whether the repository is
+    encrypted.
+    """
+    return (ENCRYPTED_VERSION, _ENCRYPTED_PACK) if cipher.encrypts else (VERSION, _PACK)
 
 
 @dataclass(frozen=True)
@@ -144,39 +146,42 @@ class ChunkLocations:
     """Where chunks are stored; arrays of equal length, one row per chunk asked for."""
 
     pack: NDArray[np.uint32]
-    """Row in `ChunkIndex.packs`."""
+    """The position of each chunk's pack in `ChunkIndex.packs`."""
     offset: NDArray[np.uint32]
     stored: NDArray[np.uint32]
     raw: NDArray[np.uint32]
-    """Sizes and offset in bytes."""
+    """The uncompressed size of each chunk. Like `offset` and `stored`, it is in bytes."""
     codec: NDArray[np.uint8]
 
 
 class ChunkIndex:
-    """All chunks of a repository, sorted by id: 49 bytes per chunk. Immutable, so thread-safe.
+    """All chunks of a repository, sorted by id, in 49 bytes per chunk. Immutable, and so thread-safe.
 
-    There are three classes of packs. *Sound* packs exist. *Condemned* packs exist until a prune deletes them:
-    their chunks are readable, but a take stores them again. *Lost* packs are missing.
+    A pack is *live*, *marked* or *lost*. New snapshots may rely on live packs only. A pack that is marked for
+    deletion stays readable until a prune deletes it, but a take stores its chunks again. A lost pack is
+    missing.
     """
 
     def __init__(
         self,
         packs: Iterable[IndexedPack],
         lost: Collection[str] = (),
-        condemned: Collection[str] = (),
+        marked: Collection[str] = (),
         loaded: float = -math.inf,
         *,
         complete: bool = False,
     ) -> None:
-        """Build from `packs`; `lost` and `condemned` hold the digests of those that are not sound.
+        """Build the index of `packs`.
 
+        :param lost: digests of the packs that are missing.
+        :param marked: digests of the packs that are marked for deletion.
         :param loaded: when loading began, by `trash.boot_clock`; if not given, long ago.
-        :param complete: there are no other packs, so a chunk missing here does not exist.
-        :raises IndexDamagedError: the ids can't be hashes.
+        :param complete: the repository has no other packs, so a chunk that is missing here does not exist.
+        :raises IndexDamagedError: the ids collide too often to be real hashes.
         """
-        # Sound packs come first, and the sort is stable: of several copies of a chunk the most
+        # Live packs come first, and the sort is stable: of several copies of a chunk the most
         # reliable one is found first.
-        ordered = sorted(packs, key=lambda pack: (pack.digest in lost, pack.digest in condemned))
+        ordered = sorted(packs, key=lambda pack: (pack.digest in lost, pack.digest in marked))
         self.packs: tuple[str, ...] = tuple(pack.digest for pack in ordered)
         self.pack_sizes: tuple[int, ...] = tuple(pack.size for pack in ordered)
         self.pack_salts: tuple[bytes, ...] = tuple(pack.salt for pack in ordered)
@@ -184,7 +189,7 @@ class ChunkIndex:
         self.loaded = loaded
         self.complete = complete
         self._first_lost = sum(digest not in lost for digest in self.packs)
-        self._first_unsound = sum(digest not in lost and digest not in condemned for digest in self.packs)
+        self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 
         counts = np.array([len(pack.entries) for pack in ordered], dtype=np.int64)
         words = [pack.entries["id"] for pack in ordered]
@@ -204,14 +209,14 @@ class ChunkIndex:
     @property
     def live_packs(self) -> tuple[str, ...]:
         """Digests of the packs on which a new snapshot may rely."""
-        return self.packs[: self._first_unsound]
+        return self.packs[: self._first_not_live]
 
     def __len__(self) -> int:
         """Number of stored chunks, copies included."""
         return len(self._head)
 
     def find(self, ids: Ids) -> NDArray[np.int64]:
-        """The row of each id in this index, or -1."""
+        """Return the row of each id in this index, or -1 for an id that is not in it."""
         found = np.full(len(ids), -1, dtype=np.int64)
         if not len(self._head):
             return found
@@ -229,7 +234,7 @@ class ChunkIndex:
         return found
 
     def copies(self, chunk: Ids) -> NDArray[np.int64]:
-        """All rows of one chunk, the most reliable first."""
+        """Return the rows of all copies of one chunk: live ones first, then marked ones, then lost ones."""
         (first,) = self.find(chunk)
         last = first + 1
         while last < len(self) and self._head[last] == self._head[first]:
@@ -239,15 +244,15 @@ class ChunkIndex:
         return rows[same]
 
     def contains(self, ids: Ids) -> NDArray[np.bool_]:
-        """Which of `ids` are stored in sound packs: a new snapshot may rely on them."""
+        """Return for each id whether its chunk is in a live pack, so that a new snapshot may rely on it."""
         rows = self.find(ids)
         present = rows >= 0
-        if self._first_unsound < len(self.packs):
-            present[present] = self._pack[rows[present]] < self._first_unsound
+        if self._first_not_live < len(self.packs):
+            present[present] = self._pack[rows[present]] < self._first_not_live
         return present
 
     def locations(self, rows: NDArray[np.int64]) -> ChunkLocations:
-        """What `find` found; no row may be -1."""
+        """Return where the chunks of these rows are stored. The rows come from `find`, and none may be -1."""
         return ChunkLocations(
             pack=self._pack[rows],
             offset=self._offset[rows],
@@ -257,11 +262,11 @@ class ChunkIndex:
         )
 
     def ids(self, rows: NDArray[np.int64]) -> Ids:
-        """The ids of the chunks in these rows."""
+        """Return the ids of the chunks in these rows."""
         return np.column_stack([self._head[rows], self._tail[rows]])
 
     def indexed_packs(self, packs: Sequence[int]) -> list[IndexedPack]:
-        """Some rows of `packs`, as they were given."""
+        """Rebuild the `IndexedPack` of each pack whose position in `self.packs` is given."""
         rows = np.flatnonzero(np.isin(self._pack, packs))
         rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
         entries, at = np.zeros(len(rows), ENTRY), self.locations(rows)
@@ -275,27 +280,31 @@ class ChunkIndex:
         ]
 
     def raw_bytes(self, chosen: NDArray[np.bool_]) -> int:
-        """Bytes of the chunks for which `chosen`, one flag per row, is true."""
+        """Return the uncompressed size of the chunks whose rows are true in `chosen`."""
         return int(self._raw[chosen].sum(dtype=np.uint64))
 
     def pack_bytes(self, chosen: NDArray[np.bool_] | None = None) -> NDArray[np.int64]:
-        """Bytes that each pack stores for the chosen rows, or for all."""
+        """Return for each pack the stored size of its chunks: of those that are true in `chosen`,
+        or of all.
+        """
         pack, stored = self._pack, self._stored
         if chosen is not None:
             pack, stored = pack[chosen], stored[chosen]
         return np.bincount(pack, weights=stored, minlength=len(self.packs)).astype(np.int64)
 
     def is_lost(self, pack: int) -> bool:
-        """Whether row `pack` of `packs` was given as lost."""
+        """Return whether the pack at this position of `self.packs` is missing or has the wrong size."""
         return pack >= self._first_lost
 
     def is_live(self, pack: int) -> bool:
-        """Whether row `pack` of `packs` is neither condemned nor lost."""
-        return pack < self._first_unsound
+        """Return whether the pack at this position of `self.packs` is neither marked for deletion
+        nor lost.
+        """
+        return pack < self._first_not_live
 
 
 def _concatenate(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]:
-    """The parts as one array of `dtype`."""
+    """Concatenate `parts`, which may be empty, into one array of `dtype`."""
     joined = np.empty(sum(map(len, parts)), dtype=dtype)
     if parts:
         np.concatenate(parts, out=joined, casting="same_kind")
@@ -303,8 +312,11 @@ def _concatenate(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_
 
 
 def _check_collisions(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
-    """Copies of one chunk are not collisions: hundreds of jobs whose first takes run at once each store their
-    common chunks."""
+    """Raise `IndexDamagedError` if too many different ids share their first word.
+
+    Copies of one chunk do not count: hundreds of jobs whose first takes run at once each store their common
+    chunks.
+    """
     same = np.flatnonzero(head[1:] == head[:-1])
     if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_PREFIX_COLLISIONS:
         raise IndexDamagedError(name="of the repository", what="it holds ids that can't be hashes")

@@ -1,4 +1,4 @@
-"""The manifest: what one tree's part of a snapshot is made of.
+"""The manifest: lists the streams of one tree in a snapshot, and the chunks that each stream consists of.
 
     header   magic, version, size of the payload
     payload  one zstd frame: counts, a JSON header, the chunk ids, the extents
@@ -37,18 +37,22 @@ MAX_HEADER_SIZE = 64 << 20
 """Largest JSON header that a reader accepts, in bytes."""
 PAYLOAD_ALLOWANCE = 4 << 20
 MAX_RATIO = 256
-"""A payload has at most `PAYLOAD_ALLOWANCE` bytes and `MAX_RATIO` times those of the object: a small object
-can't make a reader fill its memory. In blocks of 1 KiB, which need 4 bytes each, zstd never does better."""
+"""Limits decompression, so that a small object can't make a reader fill its memory: a payload has at most
+`PAYLOAD_ALLOWANCE` bytes plus `MAX_RATIO` times the object's size. With blocks of 1 KiB, which need 4 bytes
+each, zstd never exceeds this ratio.
+"""
 ZSTD_LEVEL = 3
 _SHORTEST_WINDOW = zstandard.ZstdCompressionParameters.from_level(ZSTD_LEVEL, window_log=10)
-"""With blocks of 1 KiB."""
+"""zstd parameters with blocks of 1 KiB, for a payload that would otherwise exceed `MAX_RATIO`."""
 
 ZERO = 0xFFFFFFFF
-"""In place of a chunk's number: the pages are all zero."""
+"""The chunk number of an extent whose pages are all zero, and so have no chunk."""
 
 EXTENT = np.dtype([("start", "<u8"), ("pages", "<u4"), ("chunk", "<u4")])
 Extents = NDArray[np.void]
-"""Shape (n,), dtype `EXTENT`: address of the first page in bytes, number of pages, chunk number."""
+"""An array of runs of pages, with dtype `EXTENT`: the first page's address, the number of pages, and the
+chunk's number.
+"""
 
 _KIND = "manifest"
 _MAGIC = b"CWSNMANI"
@@ -59,35 +63,39 @@ _MAX_NAME = 1024
 
 @dataclass(frozen=True)
 class ManifestStream:
-    """One stream of a manifest."""
+    """One stream in a manifest: the memory of a process, or a file."""
 
     name: str
     size: int | None
-    """Bytes of the file it was, or None for something without a size (a process's memory)."""
+    """The file's size in bytes, or None for a process's memory."""
     extents: Extents
-    """In address order, without overlap."""
+    """The stream's runs of pages, in address order and without overlap."""
 
 
 @dataclass(frozen=True)
 class Manifest:
+    """The decoded manifest of one tree."""
+
     metadata: Mapping[str, Any]
     """Caller data; opaque here."""
     streams: Mapping[str, ManifestStream]
-    """By name, in the order they were stored."""
+    """The streams by name, in the order in which they were stored."""
     chunks: Ids
     """The distinct chunks of all streams."""
 
 
 @dataclass(frozen=True)
 class ManifestRef:
-    """A stored manifest, as the commit names it."""
+    """A reference to a stored manifest."""
 
     digest: str
-    """The name part of the object, 64 hexadecimal digits."""
+    """The digest in the object's name: 64 hexadecimal digits."""
     size: int
-    """Bytes of the object."""
+    """The size of the manifest object in bytes."""
     index: str | None = None
-    """The index object written with it; None if all its chunks were stored before."""
+    """The digest of the index object that was written with the manifest; None if all chunks were already
+    stored.
+    """
 
 
 def check_stream_name(name: str) -> None:
@@ -116,8 +124,8 @@ def join_zero_extents(extents: Extents) -> Extents:
     return result
 
 
-def encode_manifest(manifest: Manifest, sealer: RepositoryCipher) -> Bytes:
-    """The bytes of the manifest object.
+def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
+    """Return the bytes of the manifest object.
 
     :raises ValueError: the metadata is not JSON, or the manifest is larger than a reader accepts.
     """
@@ -128,7 +136,7 @@ def encode_manifest(manifest: Manifest, sealer: RepositoryCipher) -> Bytes:
     header = canonical(
         {
             "schema": SCHEMA,
-            "repository": sealer.repository_id,
+            "repository": cipher.repository_id,
             "metadata": dict(manifest.metadata),
             "streams": table,
         }
@@ -152,11 +160,11 @@ def encode_manifest(manifest: Manifest, sealer: RepositoryCipher) -> Bytes:
     ):
         if size > limit:
             raise ValueError(f"the manifest, or a part of it, would have {size} bytes; {limit} are allowed")
-    # The mark makes the name unique, as for a pack.
-    return sealer.encrypt(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
+    # The random bits make the name unique, as for a pack.
+    return cipher.encrypt(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
 
 
-def decode_manifest(data: Bytes, name: str, sealer: RepositoryCipher) -> Manifest:
+def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifest:
     """Parse the manifest object `name`.
 
     Sizes are compared before anything is allocated: at most what an object of this size can justify
@@ -166,15 +174,15 @@ def decode_manifest(data: Bytes, name: str, sealer: RepositoryCipher) -> Manifes
     :raises ForeignObjectError: it was written for another repository.
     """
     try:
-        payload = _decompress(memoryview(sealer.decrypt(data, _KIND)), name)
+        payload = _decompress(memoryview(cipher.decrypt(data, _KIND)), name)
         header, chunks, extents = _split(payload)
         fields = JsonFields(header)
         schema = fields.text("schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         owner = fields.text("repository")
-        if owner != sealer.repository_id:
-            raise ForeignObjectError(name=name, found=owner[:80], expected=sealer.repository_id)
+        if owner != cipher.repository_id:
+            raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
         _check_extents(extents, len(chunks))
         streams = _parse_streams(fields.sequence("streams"), extents)
         return Manifest(metadata=fields.mapping("metadata"), streams=streams, chunks=chunks)
@@ -183,7 +191,7 @@ def decode_manifest(data: Bytes, name: str, sealer: RepositoryCipher) -> Manifes
 
 
 def _max_payload(packed: int) -> int:
-    """Bytes that a zstd frame of `packed` bytes may decompress to."""
+    """Return the most bytes that a zstd frame of `packed` bytes may decompress to."""
     return PAYLOAD_ALLOWANCE + MAX_RATIO * packed
 
 

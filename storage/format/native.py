@@ -1,4 +1,4 @@
-"""The C part of the storage, storage_c/: what Python would do too slowly for every chunk."""
+"""Loading libcwstorage.so (storage_c/), which does the per-chunk work that is too slow in Python."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cw_snapshot.storage.pages import Bytes
 
 
 def load() -> ctypes.CDLL:
-    """The library, and libzstd with it."""
+    """Load libcwstorage.so, which also brings in libzstd."""
     folder = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native")
     try:
         return ctypes.CDLL(str(folder / "libcwstorage.so"))
@@ -25,7 +25,9 @@ LIBRARY = load()
 
 
 def address(data: Bytes) -> int:
-    """Where the bytes of `data` are, read-only ones included. They must outlive its use."""
+    """Return the memory address of `data`, even if it is read-only. Keep `data` alive while the address is
+    used.
+    """
     view = memoryview(data)
     if view.readonly or not view:
         return int(np.frombuffer(view, np.uint8).ctypes.data)

@@ -5,7 +5,7 @@
     footer   one entry per frame: id, offset, stored size, raw size, codec
     trailer  where the footer is, how many entries, its checksum, magic
 
-In an encrypted pack each frame, and the footer as a whole, is sealed (`cipher.py`).
+In an encrypted pack each frame, and the footer as a whole, is encrypted (`encryption/cipher.py`).
 All integers are little-endian. docs/internals/repository.md has the offsets.
 """
 
@@ -33,7 +33,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
 VERSION = 1
 ENCRYPTED_VERSION = 2
 MAX_PACK_SIZE = (1 << 32) - 1
-"""Bytes. Offsets in a pack fit 32 bits in memory."""
+"""Largest pack in bytes, so that offsets fit in 32 bits in memory."""
 
 _MAGIC = b"CWSNPACK"
 _END_MAGIC = b"CWSNPEND"
@@ -42,7 +42,7 @@ _ENTRY = struct.Struct("<32sQIIB7x")
 _TRAILER = struct.Struct("<QII32s8s")
 
 HEADER_SIZE = _HEADER.size
-"""Bytes without the salt."""
+"""Size of a pack's header in bytes, without the salt."""
 ENTRY_SIZE = _ENTRY.size
 TRAILER_SIZE = _TRAILER.size
 
@@ -62,11 +62,11 @@ Entries = NDArray[np.void]
 
 @dataclass(frozen=True)
 class Footer:
-    """A pack's description of itself; the index has a copy."""
+    """The list of a pack's chunks, stored at its end. The index has a copy."""
 
     entries: Entries
     salt: bytes = b""
-    """Empty unless the pack is encrypted."""
+    """The pack's encryption salt; empty if it is not encrypted."""
 
     def check(self, size: int, name: str, damaged: type[IntegrityError]) -> None:
         """Raise `damaged` unless the entries cover the frames of a pack of `size` bytes, without gap or
@@ -87,7 +87,7 @@ class Footer:
 
 @dataclass(frozen=True)
 class Frame:
-    """One chunk as it is stored."""
+    """One compressed chunk, with its id, codec and uncompressed size."""
 
     chunk: bytes
     codec: int
@@ -96,55 +96,57 @@ class Frame:
 
 
 def pack_capacity(target: int, max_chunk: int, max_entries: int) -> int:
-    """Bytes of a buffer that holds any pack that grows by one chunk beyond `target`."""
-    sealing = SALT_SIZE + (max_entries + 1) * TAG_SIZE
-    return HEADER_SIZE + target + max_chunk + max_entries * ENTRY_SIZE + TRAILER_SIZE + sealing
+    """Return the buffer size for a pack that may exceed `target` bytes by one chunk."""
+    tags_and_salt = SALT_SIZE + (max_entries + 1) * TAG_SIZE
+    return HEADER_SIZE + target + max_chunk + max_entries * ENTRY_SIZE + TRAILER_SIZE + tags_and_salt
 
 
 class PackBuilder:
     """Builds one pack in a buffer of `pack_capacity` bytes. Only `fill` is thread-safe."""
 
-    def __init__(self, buffer: memoryview, sealer: PackCipher, *, target: int, max_entries: int) -> None:
+    def __init__(self, buffer: memoryview, cipher: PackCipher, *, target: int, max_entries: int) -> None:
         self._buffer = buffer
-        self._sealer = sealer
+        self._cipher = cipher
         self._target = target
         self._max_entries = max_entries
         self._footer = bytearray()
-        version = ENCRYPTED_VERSION if sealer.salt else VERSION
-        # The mark makes the name, which is a hash, unique: a prune may be about to delete a pack with the
-        # same chunks.
+        version = ENCRYPTED_VERSION if cipher.salt else VERSION
+        # The random bits make the name, which is a hash, unique: a prune may be about to delete a pack with
+        # the same chunks.
         _HEADER.pack_into(buffer, 0, _MAGIC, version, secrets.randbits(32))
-        self._fill = HEADER_SIZE + len(sealer.salt)
-        buffer[HEADER_SIZE : self._fill] = sealer.salt
+        self._fill = HEADER_SIZE + len(cipher.salt)
+        buffer[HEADER_SIZE : self._fill] = cipher.salt
 
     @property
     def size(self) -> int:
-        """Bytes so far, without the footer."""
+        """The pack's size so far in bytes, without the footer."""
         return self._fill
 
     @property
     def full(self) -> bool:
-        """No more frames should go in."""
+        """Whether the pack has reached its target size or its limit of chunks."""
         return (
             self._fill - HEADER_SIZE >= self._target or len(self._footer) // ENTRY_SIZE >= self._max_entries
         )
 
     @property
     def footer(self) -> Footer:
-        """What `read_footer` will return."""
-        return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._sealer.salt)
+        """The footer of the frames reserved so far, as `read_footer` will return it."""
+        return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._cipher.salt)
 
     def reserve(self, frame: Frame) -> int:
-        """Make room for the next frame. `fill` must write its bytes to the offset returned."""
+        """Reserve space for the next frame, and return the offset to pass to `fill`."""
         at = self._fill
-        stored = len(frame.data) + self._sealer.overhead
+        stored = len(frame.data) + self._cipher.overhead
         self._footer += _ENTRY.pack(frame.chunk, at, stored, frame.raw_size, frame.codec)
         self._fill += stored
         return at
 
     def fill(self, at: int, frame: Frame) -> None:
-        """Seal a frame into its room. Several threads may do that at the same time, in any order."""
-        self._sealer.encrypt(frame.data, at, self._buffer[at : at + len(frame.data) + self._sealer.overhead])
+        """Encrypt or copy a frame into its reserved space. Several threads may do so at once, in
+        any order.
+        """
+        self._cipher.encrypt(frame.data, at, self._buffer[at : at + len(frame.data) + self._cipher.overhead])
 
     def finish(self) -> tuple[str, memoryview]:
         """Write footer and trailer. Returns the pack's digest and a view of the whole pack. Call it once,
@@ -153,27 +155,27 @@ class PackBuilder:
         The digest covers all but the frames: the footer names each by the hash of its chunk, which is
         compared whenever one is read.
         """
-        end = self._fill + len(self._footer) + self._sealer.overhead
+        end = self._fill + len(self._footer) + self._cipher.overhead
         footer = self._buffer[self._fill : end]
-        self._sealer.encrypt(self._footer, self._fill, footer)
+        self._cipher.encrypt(self._footer, self._fill, footer)
         count = len(self._footer) // ENTRY_SIZE
         _TRAILER.pack_into(self._buffer, end, self._fill, count, 0, blake3(footer).digest(), _END_MAGIC)
         pack = self._buffer[: end + TRAILER_SIZE]
-        head = pack[: HEADER_SIZE + len(self._sealer.salt)]
+        head = pack[: HEADER_SIZE + len(self._cipher.salt)]
         return blake3(head).update(pack[self._fill :]).hexdigest(), pack
 
 
 def read_footer(
-    backend: Backend, name: str, size: int, sealer: RepositoryCipher, *, tail_guess: int = 64 << 10
+    backend: Backend, name: str, size: int, cipher: RepositoryCipher, *, tail_guess: int = 64 << 10
 ) -> Footer:
-    """The footer of the pack `name` of `size` bytes, from two or three small reads.
+    """Read the footer of the pack `name`, which has `size` bytes, in two or three small requests.
 
     :raises PackDamagedError: it is not a whole pack of this repository.
     """
     if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
         raise PackDamagedError(name=name, what=f"{size} bytes can't be a pack")
     try:
-        own = _read_header(backend, name, sealer)
+        own = _read_header(backend, name, cipher)
         tail_size = min(size, tail_guess)
         tail = memoryview(backend.get_range(name, size - tail_size, tail_size))
         footer_size = parse_trailer(tail[-TRAILER_SIZE:], name, size, own)
@@ -185,38 +187,38 @@ def read_footer(
     return parse_footer(tail[-TRAILER_SIZE - footer_size :], name, own)
 
 
-def _read_header(backend: Backend, name: str, sealer: RepositoryCipher) -> PackCipher:
-    """The pack's sealer. Raises unless the header is valid for this repository."""
+def _read_header(backend: Backend, name: str, cipher: RepositoryCipher) -> PackCipher:
+    """Read and validate a pack's header, and return the pack's cipher."""
     magic, version, _ = _HEADER.unpack(backend.get_range(name, 0, HEADER_SIZE))
     if magic != _MAGIC:
         raise PackDamagedError(name=name, what="it does not begin like a pack")
-    supported = ENCRYPTED_VERSION if sealer.encrypts else VERSION
+    supported = ENCRYPTED_VERSION if cipher.encrypts else VERSION
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    return sealer.for_pack(bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if sealer.encrypts else b"")
+    return cipher.for_pack(bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if cipher.encrypts else b"")
 
 
-def parse_trailer(data: Bytes, name: str, size: int, sealer: PackCipher) -> int:
-    """The footer's size in bytes, from the last `TRAILER_SIZE` bytes of a pack of `size` bytes."""
+def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:
+    """Return the footer's size in bytes, given the last `TRAILER_SIZE` bytes of a pack of `size` bytes."""
     footer_at, count, _, _, magic = _TRAILER.unpack(data)
     if magic != _END_MAGIC:
         raise PackDamagedError(name=name, what="it does not end like a pack; it may be truncated")
-    footer_size = int(count) * ENTRY_SIZE + sealer.overhead
-    if footer_at < HEADER_SIZE + len(sealer.salt) or footer_at + footer_size + TRAILER_SIZE != size:
+    footer_size = int(count) * ENTRY_SIZE + cipher.overhead
+    if footer_at < HEADER_SIZE + len(cipher.salt) or footer_at + footer_size + TRAILER_SIZE != size:
         raise PackDamagedError(name=name, what="its trailer points outside of it")
     return footer_size
 
 
-def parse_footer(data: memoryview, name: str, sealer: PackCipher) -> Footer:
-    """The footer in `data`, which is exactly the footer and the trailer of a pack."""
+def parse_footer(data: memoryview, name: str, cipher: PackCipher) -> Footer:
+    """Verify, decrypt and parse a footer. `data` is exactly the footer and the trailer of a pack."""
     footer_at, _, _, checksum, _ = _TRAILER.unpack(data[-TRAILER_SIZE:])
     footer = data[:-TRAILER_SIZE]
     if blake3(footer).digest() != checksum:
         raise PackDamagedError(name=name, what="its footer does not match its checksum")
     try:
-        entries = np.frombuffer(sealer.decrypt(footer, footer_at), dtype=ENTRY)
+        entries = np.frombuffer(cipher.decrypt(footer, footer_at), dtype=ENTRY)
     except ValueError as error:
         raise PackDamagedError(name=name, what=f"its footer can't be opened: {error}") from error
-    found = Footer(entries, sealer.salt)
+    found = Footer(entries, cipher.salt)
     found.check(footer_at + len(footer) + TRAILER_SIZE, name, PackDamagedError)
     return found

@@ -19,11 +19,11 @@ from cw_snapshot.storage.errors import ObjectMissingError, StoreNotPermittedErro
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
 SMALL_INDEX_SIZE = 4 << 20
-"""Size in bytes of an index object that is small enough to merge."""
+"""An index object below this many bytes is a candidate for merging."""
 MAX_SMALL_INDEXES = 16
-"""Up to this many small ones are left alone."""
+"""Small index objects are merged only when there are more than this many."""
 MAX_MERGED_ENTRIES = 500_000
-"""Chunks in one merged index object: 28 MB."""
+"""The number of chunks at which a merged index object is full: 28 MB."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class MergeResult:
 
 
 def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
-    """Rewrite index objects where it pays off; the packs in `gone` are left out.
+    """Merge small index objects if there are many, and remove the packs in `gone` from all index objects.
 
     :param gone: digests of packs that no longer exist and that nothing needs.
     """
@@ -65,7 +65,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
 
 def _write(repository: Repository, digests: list[str], gone: Collection[str]) -> int:
-    """Rewrite these index objects into new ones, each pack once. Returns how many."""
+    """Copy these index objects into new ones that name each pack once, and return how many were written."""
     seen = set(gone)
     packs: list[IndexedPack] = []
     written = 0

@@ -1,11 +1,11 @@
 """Freeing unneeded data, concurrently with takes, restores and other prunes.
 
-    look       the store's time, the trash, all commits and manifests, the index, all packs
+    scan       read the store's time, the trash, all commits, manifests and indexes; list the packs
     rules      delete the commits of snapshots that the retention rules expire
-    delete     what an earlier run condemned, whose grace is over, and which nothing needs
-    condemn    what nothing needs now, in a new trash entry; a later run deletes it
-    copy       what is needed of packs that are mostly garbage; they are condemned, too
-    merge      index objects
+    delete     delete what an earlier run marked, if its grace period is over and nothing needs it
+    mark       name what nothing needs now in a new trash entry, for a later run to delete
+    repack     copy the needed chunks out of packs that are mostly garbage, and mark those packs too
+    merge      merge small index objects
 
 A store may be too full to accept a single byte, so we delete what we can before writing anything.
 
@@ -21,7 +21,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+
+import numpy as np
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
@@ -29,7 +31,8 @@ from cw_snapshot.storage.backends.backend import StoredObject
 from cw_snapshot.storage.catalog import pins, trash
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy
+from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy, apply_retention
+from cw_snapshot.storage.catalog.retention_candidates import load_candidates
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import (
     IntegrityError,
@@ -39,25 +42,26 @@ from cw_snapshot.storage.errors import (
     StoreNotPermittedError,
 )
 from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
 from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
-from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, scan_repository
 from cw_snapshot.storage.maintenance.repack import repack
+from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.write.writer import WriterSizes
 
 GRACE = timedelta(days=1)
 _DELETERS = 8
-"""Threads that delete: most of the time they wait for the store."""
+"""Number of threads that delete objects. They mostly wait for the store."""
 _REPACK_BATCH = 256
-"""Packs: up to 8 GiB."""
+"""Number of packs that are repacked in one batch: up to 8 GiB."""
 
 
 @dataclass(frozen=True)
 class PruneOptions:
     policy: RetentionPolicy = field(default_factory=RetentionPolicy)
     job: str | None = None
-    """The rules are for this job alone; None for all."""
+    """The only job to which the retention rules apply; None for all jobs."""
     grace: timedelta = GRACE
     most_unused: float = 0.1
     """The share of garbage that a pack may hold before it is copied."""
@@ -69,32 +73,36 @@ class PruneOptions:
 
     @property
     def at_once(self) -> bool:
-        """Whether unneeded objects are deleted without being condemned first."""
+        """Whether unneeded objects are deleted immediately, without being marked first."""
         return self.alone and not self.grace
 
 
 @dataclass
 class PruneResult:
-    """What was done, or with `dry_run` what would be."""
+    """What a prune did, or with `dry_run` what it would do."""
 
     verdicts: list[RetentionDecision] = field(default_factory=list)
-    """The retention rules' verdicts, if there were rules."""
+    """The retention decision for each snapshot, if there were rules."""
     removed: list[SnapshotRef] = field(default_factory=list)
     plan: PrunePlan = field(default_factory=PrunePlan)
     deleted: int = 0
-    """Packs."""
+    """The number of deleted packs."""
     deleted_bytes: int = 0
     retained: int = 0
-    """Objects that the store did not let us delete."""
+    """The number of objects that the store did not let us delete."""
     copied_bytes: int = 0
     """Size of the new packs."""
     condemned: int = 0
-    """Packs."""
+    """The number of packs that this run marked for deletion."""
     condemned_bytes: int = 0
     interrupted: bool = False
-    """Another prune has condemned what this one relied on: the next one deletes the rest."""
+    """Whether deleting stopped early, because another prune marked packs that this one relied on. The next
+    prune deletes the rest.
+    """
     full: StoreFullError | None = None
-    """Why condemning or copying was incomplete. Once space is freed, the next run does the rest."""
+    """The error, if a full store left marking or repacking incomplete. Once space is freed, the next run does
+    the rest.
+    """
     problems: list[IntegrityError] = field(default_factory=list)
     """Errors of chunks that could not be copied. Their packs stay as long as a snapshot needs them."""
 
@@ -110,7 +118,7 @@ def prune(
 
     :param told: called with a human-readable description of the next step.
     :raises PruneRefusedError: something that snapshots need is damaged or missing; nothing was deleted.
-    :raises NoRoomToCondemnError: the store is full, and stays so.
+    :raises NoRoomToPruneError: the store is full, and stays so.
     :raises UsageError: the grace is shorter than writers rely on.
     """
     if options.grace < trash.SHORTEST_GRACE and not options.alone:
@@ -119,6 +127,99 @@ def prune(
             what=f"a grace under {shortest:.0f} s is safe only while nobody else uses the repository"
         )
     return _PruneRun(repository, options, sizes, told).run()
+
+
+@dataclass
+class RepositoryScan:
+    """The state of a repository at the beginning of a scan, or a little later."""
+
+    began: float
+    """When the scan began, by `trash.boot_clock`."""
+    now: float
+    """When the scan began, by the store's clock."""
+    entries: list[TrashEntry]
+    verdicts: list[RetentionDecision]
+    """The retention decision for each snapshot, if there are rules."""
+    packs: dict[str, StoredObject]
+    """The existing packs, by digest."""
+    index: ChunkIndex
+    needed: ChunkMask
+    """Index rows that the kept snapshots need."""
+    leaving: ChunkMask
+    """Index rows that the expired snapshots need."""
+    manifests: set[str]
+    """Digests of the manifests of the kept snapshots."""
+    leaving_manifests: set[str]
+    """Digests of the manifests of the expired snapshots."""
+
+
+def scan_repository(
+    repository: Repository,
+    policy: RetentionPolicy,
+    job: str | None,
+    *,
+    threads: int,
+    told: Callable[[str], None],
+    clock: Callable[[], float],
+) -> RepositoryScan:
+    """Read trash, commits, manifests and indexes, and list the packs.
+
+    The order matters. Anything due at `now` was marked so long ago that every take that relied on it has
+    committed, and the commits are listed after `now`.
+
+    :param job: whose snapshots the rules are for; None for all.
+    :param clock: returns the store's time.
+    :raises PruneRefusedError: something that a kept snapshot needs can't be read.
+    """
+    began = trash.boot_clock()
+    now = clock()
+    entries = trash.read_trash(repository.backend, repository.sealer)
+    refs = repository.list_snapshots()
+    verdicts = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
+    going = {decision.ref for decision in verdicts if not decision.stays}
+    packs = {
+        digest: found
+        for found in repository.backend.list(layout.PACKS)
+        if (digest := layout.digest_of(found.name)) is not None
+    }
+    told(f"reading what {len(refs)} snapshots need")
+    problems: list[IntegrityError] = []
+    index = repository.load_index(problems.append, [entry for entry in entries if entry.damage is None])
+    needed, leaving = np.zeros(len(index), np.bool_), np.zeros(len(index), np.bool_)
+    manifests: set[str] = set()
+    leaving_manifests: set[str] = set()
+
+    def add(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
+        if isinstance(usage, IntegrityError):
+            problems.append(usage)
+            return
+        digests = {node.digest for node in usage.commit.nodes}
+        if ref in going:
+            leaving_manifests.update(digests)
+            leaving[usage.chunks] = True
+        else:
+            manifests.update(digests)
+            needed[usage.chunks] = True
+            problems.extend(usage.problems)
+
+    scan_usage(repository, refs, index, add, threads=threads)
+    if problems:
+        raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
+    return RepositoryScan(
+        began, now, entries, verdicts, packs, index, needed, leaving, manifests, leaving_manifests
+    )
+
+
+def _retention_decisions(
+    repository: Repository, refs: Sequence[SnapshotRef], policy: RetentionPolicy
+) -> list[RetentionDecision]:
+    if policy.empty:
+        return []
+
+    def refuse(error: IntegrityError) -> None:
+        raise PruneRefusedError(count=1, evidence=[error.message]) from error
+
+    return apply_retention(load_candidates(repository, refs, refuse), policy, datetime.now(UTC))
 
 
 class _PruneRun:
@@ -133,69 +234,67 @@ class _PruneRun:
         self._backend = repository.backend
         self._options = options
         self._sizes = sizes
-        self._told = told
+        self._log = told
         self._result = PruneResult()
         self._lock = threading.Lock()
-        self._looked = 0.0
+        self._trash_read_at = 0.0
         """When the trash was last read, by `boot_clock`."""
 
     def run(self) -> PruneResult:
         result, options = self._result, self._options
         try:
-            view = self._scan(options.policy)
+            scan = self._scan(options.policy)
         except PruneRefusedError:  # or another prune has moved it while we looked
-            view = self._scan(options.policy)
-        result.verdicts = view.verdicts
-        result.plan = plan = plan_prune(self._pack_infos(view), self._limits())
+            scan = self._scan(options.policy)
+        result.verdicts = scan.verdicts
+        result.plan = plan = plan_prune(self._pack_infos(scan), self._limits())
         if options.dry_run:
-            result.removed = [verdict.ref for verdict in result.verdicts if not verdict.stays]
+            result.removed = [decision.ref for decision in result.verdicts if not decision.stays]
             result.deleted, result.deleted_bytes = _total(plan.delete)
-            result.condemned, result.condemned_bytes = _total([*plan.condemn, *_live(plan.copy)])
+            result.condemned, result.condemned_bytes = _total([*plan.mark, *_live(plan.copy)])
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
         if self._delete_snapshots():
             # Some snapshots remain after all, and so does their data: the next run checks again.
-            view.needed |= view.leaving
-            view.manifests |= view.leaving_manifests
-            result.plan = plan = plan_prune(self._pack_infos(view), self._limits())
+            scan.needed |= scan.leaving
+            scan.manifests |= scan.leaving_manifests
+            result.plan = plan = plan_prune(self._pack_infos(scan), self._limits())
         if plan.delete:
-            self._told(f"freeing {len(plan.delete)} packs")
-        gone = self._delete_due(view, plan)
-        self._delete_orphans(view)
+            self._log(f"freeing {len(plan.delete)} packs")
+        gone = self._delete_due(scan, plan)
+        self._delete_orphans(scan)
         try:
-            self._mark_for_deletion(
-                plan.condemn, [] if options.at_once else self._unreferenced_manifests(view)
-            )
-            # What they named is condemned again.
-            self._delete_if_permitted(entry.name for entry in view.entries if entry.damage)
-            self._repack(view, plan)
+            self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
+            # Damaged entries can go: what they named was just marked again.
+            self._delete_if_permitted(entry.name for entry in scan.entries if entry.damage)
+            self._repack(scan, plan)
             if options.at_once and result.condemned:
                 gone |= self._delete_repacked()
             with suppress(StoreFullError):  # unmerged indexes work too
-                merge_indexes(self._repository, gone | _lost_packs(view))
+                merge_indexes(self._repository, gone | _lost_packs(scan))
         except StoreFullError as error:
             result.full = error
             if not (result.deleted or result.condemned or result.plan.waiting):  # else there will be room
-                told = [f"deleted: {ref.job}/{ref.snapshot}" for ref in result.removed]
-                raise NoRoomToPruneError(**error.fields, evidence=[*error.evidence, *told]) from error
+                deleted = [f"deleted: {ref.job}/{ref.snapshot}" for ref in result.removed]
+                raise NoRoomToPruneError(**error.fields, evidence=[*error.evidence, *deleted]) from error
         return result
 
     # --- deciding ---------------------------------------------------------------------------
 
     def _scan(self, policy: RetentionPolicy) -> RepositoryScan:
-        view = scan_repository(
+        scan = scan_repository(
             self._repository,
             policy,
             self._options.job,
             threads=self._options.threads,
-            told=self._told,
+            told=self._log,
             clock=self._clock,
         )
-        self._looked = view.looked
-        return view
+        self._trash_read_at = scan.began
+        return scan
 
     def _clock(self) -> float:
-        """The store's time, as far as it matters."""
+        """Return the store's time, or a substitute if it is not needed or the store can't be written to."""
         if self._options.at_once:
             return math.inf
         if self._options.dry_run:
@@ -213,41 +312,43 @@ class _PruneRun:
             at_once=self._options.at_once,
         )
 
-    def _pack_infos(self, view: RepositoryScan) -> Iterable[PackInfo]:
-        standing = self._pack_states(view)
-        rows = {digest: row for row, digest in enumerate(view.index.packs)}
-        needed, stored = view.index.pack_bytes(view.needed), view.index.pack_bytes()
-        for digest, found in view.packs.items():
+    def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
+        state = self._pack_states(scan)
+        rows = {digest: row for row, digest in enumerate(scan.index.packs)}
+        needed, stored = scan.index.pack_bytes(scan.needed), scan.index.pack_bytes()
+        for digest, found in scan.packs.items():
             row = rows.get(digest)
             yield PackInfo(
                 digest=digest,
                 size=found.size,
-                age=max(0.0, view.now - found.modified),
-                standing=standing.get(digest, PackState.SOUND),
+                age=max(0.0, scan.now - found.modified),
+                state=state.get(digest, PackState.LIVE),
                 stored=None if row is None else int(stored[row]),
                 needed=0 if row is None else int(needed[row]),
-                interim=digest in view.index.interim_packs,
+                interim=digest in scan.index.interim_packs,
             )
 
     def _is_due(self, entry: TrashEntry, now: float) -> bool:
         grace = self._options.grace.total_seconds()
-        if self._options.alone:  # also what was condemned while the store's clock was ahead
-            return now >= min(entry.condemned, now) + grace
-        return now >= entry.condemned + max(grace, entry.grace)
+        if self._options.alone:  # also what was marked while the store's clock was ahead
+            return now >= min(entry.marked, now) + grace
+        return now >= entry.marked + max(grace, entry.grace)
 
-    def _pack_states(self, view: RepositoryScan) -> dict[str, PackState]:
-        """The standing of condemned packs. Those of an unreadable entry are condemned again."""
-        standing: dict[str, PackState] = {}
-        for entry in sorted(view.entries, key=lambda entry: self._is_due(entry, view.now)):
-            kind = PackState.DUE if self._is_due(entry, view.now) else PackState.CONDEMNED
-            standing.update(dict.fromkeys(entry.packs, kind))
-        return standing
+    def _pack_states(self, scan: RepositoryScan) -> dict[str, PackState]:
+        """Return the state of each pack in the trash. Packs of an unreadable entry are left out, and so get
+        marked again.
+        """
+        state: dict[str, PackState] = {}
+        for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
+            kind = PackState.DUE if self._is_due(entry, scan.now) else PackState.MARKED
+            state.update(dict.fromkeys(entry.packs, kind))
+        return state
 
     # --- deleting ---------------------------------------------------------------------------
 
     def _delete_snapshots(self) -> bool:
-        """Delete the snapshots that the rules expire. Returns whether any remains."""
-        going = [verdict.ref for verdict in self._result.verdicts if not verdict.stays]
+        """Delete the snapshots that the rules expire. Return whether any of them could not be deleted."""
+        going = [decision.ref for decision in self._result.verdicts if not decision.stays]
         for ref in going:
             if pins.is_pinned(self._repository, ref):  # a moment ago
                 continue
@@ -258,24 +359,25 @@ class _PruneRun:
                     record["outcome"] = "retained"
         return len(self._result.removed) < len(going)
 
-    def _delete_due(self, view: RepositoryScan, plan: PrunePlan) -> set[str]:
-        """Delete packs and manifests that are due, then the emptied entries.
+    def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
+        """Delete the packs and manifests whose grace period is over, then the trash entries that this
+        empties.
 
         Returns the digests of the packs that are gone.
         """
         result = self._result
-        due = [entry for entry in view.entries if entry.damage is None and self._is_due(entry, view.now)]
-        manifests = frozenset[str]().union(*(entry.manifests for entry in due)) - view.manifests
+        due = [entry for entry in scan.entries if entry.damage is None and self._is_due(entry, scan.now)]
+        manifests = frozenset[str]().union(*(entry.manifests for entry in due)) - scan.manifests
         if self._options.at_once:
-            manifests |= set(self._unreferenced_manifests(view))
+            manifests |= set(self._unreferenced_manifests(scan))
         packs = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
         holders = {
-            pack.digest for pack in self._pack_infos(view) if pack.needed and pack.standing is PackState.SOUND
+            pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
         }
         gone: set[str] = set()
 
         def delete(name: str) -> None:
-            if self._deletion_is_still_safe(view, holders) and self._delete(name) and name in packs:
+            if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in packs:
                 gone.add(packs[name])
 
         names = [*packs, *map(layout.manifest_name, manifests)]
@@ -283,37 +385,42 @@ class _PruneRun:
         count, size = _total(pack for pack in plan.delete if pack.digest in gone)
         result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
         if not result.interrupted and not result.retained:
-            left = view.packs.keys() - gone
+            left = scan.packs.keys() - gone
             for entry in due:
                 if not entry.packs & left:
                     self._delete(entry.name)
         return gone
 
     def _delete_repacked(self) -> set[str]:
-        """Delete what was copied a moment ago, if a second check finds the copies; returns the digests."""
-        view = self._scan(RetentionPolicy())
-        plan = plan_prune(self._pack_infos(view), self._limits())
-        gone = self._delete_due(view, plan)
+        """Delete the packs that were just repacked, if a second scan finds the copies. Return their
+        digests.
+        """
+        scan = self._scan(RetentionPolicy())
+        plan = plan_prune(self._pack_infos(scan), self._limits())
+        gone = self._delete_due(scan, plan)
         left = [pack for pack in plan.delete if pack.digest not in gone]
         self._result.condemned, self._result.condemned_bytes = _total(left)
         return gone
 
-    def _deletion_is_still_safe(self, view: RepositoryScan, holders: Set[str]) -> bool:
-        """Whether what we delete is still unneeded: the packs that hold other copies are not condemned.
+    def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
+        """Return whether `holders`, the live packs with the needed chunks, are still not marked for deletion.
 
-        Only another prune can have done that, and what it condemned stays for the shortest grace: so it is
+        Only another prune can have marked them, and they then stay for the shortest grace period. So it is
         enough to check from time to time.
         """
         with self._lock:
-            if not self._result.interrupted and trash.boot_clock() - self._looked > trash.trusted_seconds():
-                self._looked = trash.boot_clock()
-                known = {entry.name for entry in view.entries}
+            if (
+                not self._result.interrupted
+                and trash.boot_clock() - self._trash_read_at > trash.trusted_seconds()
+            ):
+                self._trash_read_at = trash.boot_clock()
+                known = {entry.name for entry in scan.entries}
                 fresh = trash.read_trash(self._backend, self._repository.sealer, known)
                 self._result.interrupted = any(entry.damage or entry.packs & holders for entry in fresh)
             return not self._result.interrupted
 
     def _delete(self, name: str) -> bool:
-        """Whether the object is gone."""
+        """Delete an object, and return False if the store does not permit that."""
         try:
             self._backend.delete(name)
         except StoreNotPermittedError:  # an object lock, or append-only keys
@@ -322,17 +429,19 @@ class _PruneRun:
             return False
         return True
 
-    # --- condemning -------------------------------------------------------------------------
+    # --- marking ----------------------------------------------------------------------------
 
-    def _repack(self, view: RepositoryScan, plan: PrunePlan) -> None:
-        """Copy the needed chunks and condemn their old packs. Works in batches, so a kill wastes little."""
+    def _repack(self, scan: RepositoryScan, plan: PrunePlan) -> None:
+        """Copy the needed chunks to new packs, and mark the old packs for deletion. Works in batches, so that
+        a kill wastes little.
+        """
         for at in range(0, len(plan.copy), _REPACK_BATCH):
             part = plan.copy[at : at + _REPACK_BATCH]
-            self._told(f"copying what is needed out of {len(plan.copy) - at} packs")
+            self._log(f"copying what is needed out of {len(plan.copy) - at} packs")
             copied = repack(
                 self._repository,
-                view.index,
-                view.needed,
+                scan.index,
+                scan.needed,
                 [pack.digest for pack in part],
                 threads=self._options.threads,
                 sizes=self._sizes,
@@ -350,15 +459,15 @@ class _PruneRun:
         self._result.condemned += count
         self._result.condemned_bytes += size
 
-    def _unreferenced_manifests(self, view: RepositoryScan) -> list[str]:
-        """Digests of manifests that no commit names, and no trash entry yet."""
-        known = frozenset[str]().union(*(entry.manifests for entry in view.entries)) | view.manifests
-        digests = (layout.digest_of(found.name) for found in self._older_than_grace(view, layout.MANIFESTS))
+    def _unreferenced_manifests(self, scan: RepositoryScan) -> list[str]:
+        """Return the digests of old manifests that neither a commit nor a trash entry names."""
+        known = frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
+        digests = (layout.digest_of(found.name) for found in self._older_than_grace(scan, layout.MANIFESTS))
         return [digest for digest in digests if digest is not None and digest not in known]
 
-    def _delete_orphans(self, view: RepositoryScan) -> None:
-        """Delete orphaned objects."""
-        strays = [probe.name for probe in self._older_than_grace(view, layout.PROBES)]
+    def _delete_orphans(self, scan: RepositoryScan) -> None:
+        """Delete old probes, and the pins and bad marks of snapshots that no longer exist."""
+        strays = [probe.name for probe in self._older_than_grace(scan, layout.PROBES)]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
         noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
         self._delete_if_permitted(
@@ -366,28 +475,30 @@ class _PruneRun:
         )
 
     def _delete_if_permitted(self, names: Iterable[str]) -> None:
-        """Delete small objects; one that is retained does no harm."""
+        """Delete small objects, and ignore refusals: keeping such an object does no harm."""
         for name in names:
             with suppress(StoreNotPermittedError):
                 self._backend.delete(name)
 
-    def _older_than_grace(self, view: RepositoryScan, prefix: str) -> list[StoredObject]:
-        """Objects that are older than the grace: no take that still runs has made them."""
-        limit = view.now - self._options.grace.total_seconds()
+    def _older_than_grace(self, scan: RepositoryScan, prefix: str) -> list[StoredObject]:
+        """List the objects below `prefix` that are older than the grace period, and so belong to no running
+        take.
+        """
+        limit = scan.now - self._options.grace.total_seconds()
         return [found for found in self._backend.list(prefix) if found.modified <= limit]
 
 
-def _lost_packs(view: RepositoryScan) -> set[str]:
-    """Digests of the packs that are indexed, and gone."""
-    rows = enumerate(view.index.packs)
-    return {digest for row, digest in rows if view.index.is_lost(row) and digest not in view.packs}
+def _lost_packs(scan: RepositoryScan) -> set[str]:
+    """Return the digests of the packs that are indexed but do not exist."""
+    rows = enumerate(scan.index.packs)
+    return {digest for row, digest in rows if scan.index.is_lost(row) and digest not in scan.packs}
 
 
 def _live(packs: Iterable[PackInfo]) -> list[PackInfo]:
-    return [pack for pack in packs if pack.standing is PackState.SOUND]
+    return [pack for pack in packs if pack.state is PackState.LIVE]
 
 
 def _total(packs: Iterable[PackInfo]) -> tuple[int, int]:
-    """Number and bytes."""
+    """Return the number of packs and their total size in bytes."""
     packs = list(packs)
     return len(packs), sum(pack.size for pack in packs)

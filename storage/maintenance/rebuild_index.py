@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.catalog.footers import read_footers
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
 from cw_snapshot.storage.format.index import encode_index
@@ -16,7 +15,7 @@ class RebuildResult:
     index: str | None
     """Digest of the new index object, or None if none was needed."""
     packs: int
-    """Packs in it."""
+    """The number of packs in the new index object."""
     removed: tuple[str, ...]
     """Digests of index objects that were damaged and are deleted now."""
     problems: tuple[IntegrityError, ...]
@@ -24,9 +23,9 @@ class RebuildResult:
 
 
 def rebuild_index(repository: Repository) -> RebuildResult:
-    """Index every pack that no sound index object names, then delete the damaged index objects.
+    """Index every pack that no intact index object names, then delete the damaged index objects.
 
-    Sound index objects stay. May be interrupted and repeated, and may run beside a take: at worst
+    Intact index objects stay. May be interrupted and repeated, and may run beside a take: at worst
     a pack is indexed twice.
 
     :raises UnsupportedFormatError: a newer version has written one, which this version can't rebuild.
@@ -43,13 +42,13 @@ def rebuild_index(repository: Repository) -> RebuildResult:
 
     packs = repository.list_packs().items()
     unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
-    found, problems = read_footers(repository.backend, repository.sealer, unindexed)
+    found, problems = repository.read_footers(unindexed)
     index = None
     if found:
         data = encode_index(found, repository.sealer)
         index = layout.content_digest(data)
         repository.backend.put(layout.index_name(index), data)
-    # The same packs give the same object: a damaged one may just have been replaced by a sound one.
+    # The same packs give the same object: a damaged one may just have been replaced by an intact one.
     removed = tuple(digest for digest in damaged if digest != index)
     for digest in removed:  # only now: the new one is durable
         repository.backend.delete(layout.index_name(digest))

@@ -1,4 +1,4 @@
-"""Copying what is needed out of packs that are mostly garbage."""
+"""Repacking: copying the needed chunks out of packs that are mostly garbage."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cw_snapshot.storage.write.writer import WriterSizes
 
 @dataclass(frozen=True)
 class RepackResult:
-    """What was copied."""
+    """Which packs were repacked, and what could not be copied."""
 
     packs: frozenset[str]
     """Digests of the packs whose needed, intact chunks all have a new durable, indexed copy."""

@@ -1,4 +1,4 @@
-"""What a repository holds, and where the space that it saves comes from."""
+"""Statistics of a repository: how much it holds, and how much deduplication and compression save."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan
 
 @dataclass(frozen=True)
 class SpaceUsage:
-    """Sizes of some snapshots, in bytes. Each one is a part of the one before."""
+    """The size of a set of snapshots in bytes, after each step that saves space."""
 
     snapshots: int = 0
     raw_bytes: int = 0
-    """All pages that the jobs had."""
+    """The size of all pages in the snapshots, before any saving."""
     data_bytes: int = 0
-    """Those that are not all zero."""
+    """The pages that are not all zero."""
     snapshot_bytes: int = 0
-    """Those that are unique within their snapshot: ranks and nodes have much in common."""
+    """The size after deduplication within each snapshot: ranks and nodes have much in common."""
     unique_bytes: int = 0
-    """Those that are unique across all of these snapshots."""
+    """The size after deduplication across all these snapshots."""
     stored_bytes: int = 0
-    """The same, as they are stored: compressed."""
+    """The size after deduplication and compression."""
 
 
 @dataclass(frozen=True)
 class RepositoryStats:
     total: SpaceUsage
     jobs: dict[str, SpaceUsage]
-    """Data shared by several jobs counts for each."""
+    """The usage of each job. Data that several jobs share counts for each of them."""
     object_bytes: int
-    """Everything in the store."""
+    """The size of all objects in the store."""
     garbage_bytes: int
-    """Chunks that no snapshot needs, as they are stored. Takes that still run have some."""
+    """The stored size of the chunks that no snapshot needs, including those of takes that still run."""
     problems: tuple[IntegrityError, ...] = field(default=())
-    """What could not be read, and is not in the numbers."""
+    """Errors of objects that could not be read, and so are not counted."""
 
 
 def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
-    """Read all manifests and add up."""
+    """Read all manifests, and compute the space usage of each job and of the whole repository."""
     refs = repository.list_snapshots()  # before the index, which has all that they need
     problems: list[IntegrityError] = []
     index = repository.load_index(problems.append)

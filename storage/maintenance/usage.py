@@ -1,7 +1,7 @@
-"""What snapshots need: the chunks in the index that their manifests name.
+"""Finding which chunks of the index each snapshot needs.
 
-Chunks are flags over the rows of a `ChunkIndex`, one byte each. If a chunk has several copies, only the most
-reliable one counts as needed.
+A set of chunks is a mask over the rows of a `ChunkIndex`, one byte per row. If a chunk has several copies,
+only the most reliable one counts as needed.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ ChunkMask = NDArray[np.bool_]
 
 @dataclass(frozen=True)
 class SnapshotUsage:
-    """What one snapshot needs, and what it is made of."""
+    """The chunks that one snapshot needs, and its sizes."""
 
     commit: Commit
     chunks: ChunkMask
-    """One flag for each row of the index."""
+    """For each row of the index, whether the snapshot needs that chunk."""
     raw_bytes: int
-    """All pages that the job had, ZERO ones included."""
+    """The size of all pages in the snapshot, including zero pages."""
     zero_bytes: int
     problems: tuple[IntegrityError, ...]
-    """Its damaged or missing parts, which the numbers exclude."""
+    """Errors of the snapshot's damaged or missing parts, which the sizes exclude."""
 
 
 def scan_usage(
@@ -49,7 +49,8 @@ def scan_usage(
     *,
     threads: int,
 ) -> None:
-    """Call `each` with what every snapshot needs, or with the error of its commit, one at a time.
+    """Call `each` for every snapshot with its usage, or with the error of its commit. The calls do not
+    overlap.
 
     A snapshot that is deleted meanwhile is left out.
     """
@@ -103,7 +104,7 @@ def _usage(repository: Repository, commit: Commit, index: ChunkIndex) -> Snapsho
 
 
 def _page_counts(manifest: Manifest) -> tuple[int, int]:
-    """All pages of a manifest, and those that are ZERO."""
+    """Return the number of all pages in a manifest, and the number of zero pages."""
     pages = zero = 0
     for stream in manifest.streams.values():
         pages += int(stream.extents["pages"].sum(dtype=np.uint64))

@@ -54,20 +54,20 @@ _MAYBE_REPAIRABLE = (UnsupportedFormatError, ForeignObjectError, ObjectUnreadabl
 
 @dataclass(frozen=True)
 class VerifyResult:
-    """What a verification found."""
+    """The result of verifying one snapshot."""
 
     ref: SnapshotRef
     problems: tuple[IntegrityError, ...]
     manifests: int
-    """Manifests that are sound."""
+    """The number of intact manifests."""
     packs: int
-    """Packs that the snapshot needs and the index knows."""
+    """The number of indexed packs that the snapshot needs."""
     chunks: int
-    """Distinct chunks in them that it needs."""
+    """The number of distinct chunks that the snapshot needs from these packs."""
     chunks_read: int
-    """Of these, how many were read back, decompressed and verified."""
+    """The number of chunks that were read back, decompressed and verified."""
     bytes_read: int
-    """Their bytes, decompressed."""
+    """The decompressed size of the chunks that were read."""
     harm: tuple[IntegrityError, ...] = ()
     """The problems that affect a restore. Excludes damaged footers and chunks that are intact in another
     pack."""
@@ -83,7 +83,7 @@ class VerifyResult:
 
     @property
     def lost(self) -> bool:
-        """Whether it is unrecoverable: see :func:`is_loss`."""
+        """Whether the snapshot is damaged beyond repair: see :func:`is_loss`."""
         return any(map(is_loss, self.harm))
 
 
@@ -92,8 +92,9 @@ def _concerns_index(problem: IntegrityError) -> bool:
 
 
 def is_loss(problem: IntegrityError) -> bool:
-    """Whether a snapshot with this problem is lost. Another version, a healthy disk, or a new index may
-    recover the others."""
+    """Return whether this problem damages a snapshot beyond repair. Other problems may go away with another
+    version, a healthy disk or a rebuilt index.
+    """
     if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
         return True
     return not (_concerns_index(problem) or isinstance(problem, _MAYBE_REPAIRABLE))
@@ -131,13 +132,13 @@ def verify_snapshot(
 
 
 def sample(count: int, share: float, seed: int) -> NDArray[np.int64]:
-    """Which of `count` rows to read, ascending."""
+    """Choose a random `share` of `count` rows, and return them in ascending order."""
     size = math.ceil(count * share)
     return np.sort(np.random.default_rng(seed).permutation(count)[:size])
 
 
 class Verification:
-    """The problems and counts of one run."""
+    """Runs the checks of one verification, and collects their problems and counts."""
 
     def __init__(
         self,
@@ -154,17 +155,19 @@ class Verification:
         self._manifests = self._packs = self._chunks = 0
         self.chunks_read = self.bytes_read = 0
         self.unreadable: dict[int, bool] = {}
-        """`number` in the table of every chunk that could not be read back, and whether it is lost."""
+        """For every chunk that could not be read back, by its `number` in the table: whether it is lost for
+        good.
+        """
 
     def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
-        """:param harms: a restore would fail."""
+        """Record a problem. `harms` says whether it would make a restore fail."""
         with self._lock:
             self._problems.append(problem)
             if harms:
                 self._harm.append(problem)
 
     def attempt(self, step: Callable[[], T]) -> T | None:
-        """The step's result, or None when it had a problem, which is then noted."""
+        """Run `step` and return its result. If it raises an `IntegrityError`, record that and return None."""
         try:
             return step()
         except IntegrityError as problem:
@@ -173,7 +176,7 @@ class Verification:
 
     @property
     def problems(self) -> tuple[IntegrityError, ...]:
-        """Each problem once, even if many snapshots share it."""
+        """The recorded problems, each once, even if many snapshots share it."""
         different = {problem.message: problem for problem in self._problems}
         return tuple(different[message] for message in sorted(different))
 
@@ -267,14 +270,14 @@ class Verification:
         meter = ProgressCounter(progress, int(table.raw.sum(dtype=np.uint64)))
         monitor = PipelineMonitor()
         backend = self._repository.backend.with_cancellation(monitor.failed)
-        key, sealer = self._repository.config.key, self._repository.sealer
+        key, cipher = self._repository.config.key, self._repository.sealer
 
         def read(task: PackRead) -> None:
             nbytes, lost = 0, True
             left = set(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:
-                for row, chunk in ChunkFetcher(backend, index, table, key, sealer).chunks(
+                for row, chunk in ChunkFetcher(backend, index, table, key, cipher).chunks(
                     task, damaged.append
                 ):
                     left.remove(row)
@@ -307,7 +310,7 @@ class Verification:
 
 
 def _footer_matches(table: ChunkTable, entries: Entries) -> bool:
-    """Whether the footer's `entries` list every row of `table`, all of which are of this pack."""
+    """Return whether a pack's footer lists every row of `table`, which holds only chunks of that pack."""
     at = np.searchsorted(entries["offset"], table.offset)
     if (at >= len(entries)).any():
         return False

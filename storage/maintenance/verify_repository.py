@@ -21,23 +21,23 @@ from cw_snapshot.storage.read.reader import ProgressCallback
 
 @dataclass(frozen=True)
 class RepositoryVerifyResult:
-    """What a verification found."""
+    """The result of verifying a whole repository."""
 
     sound: tuple[SnapshotRef, ...]
     """Snapshots with no problem in the data that was read."""
     damaged: tuple[SnapshotRef, ...]
     """Snapshots that can't be fully restored."""
     lost: tuple[SnapshotRef, ...]
-    """The unrecoverable ones among them."""
+    """The damaged snapshots that are beyond repair."""
     problems: tuple[IntegrityError, ...]
     packs: int
     """Packs whose footers were compared with the index."""
     chunks: int
-    """Chunks in them."""
+    """The number of chunks in these packs that were checked."""
     chunks_read: int
-    """Of these, how many were read back, decompressed and verified."""
+    """The number of chunks that were read back, decompressed and verified."""
     bytes_read: int
-    """Their bytes, decompressed."""
+    """The decompressed size of the chunks that were read."""
 
 
 def verify_repository(
@@ -49,8 +49,8 @@ def verify_repository(
     progress: ProgressCallback | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> RepositoryVerifyResult:
-    """Verify all snapshots, and all packs that an index names, including those that no snapshot needs: the
-    next take may rely on them, unless they are condemned.
+    """Verify all snapshots and all indexed packs. That includes live packs that no snapshot needs, because
+    the next take may rely on them.
 
     :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
     :param seed: selects the sample; another seed reads other chunks.
@@ -64,7 +64,7 @@ def verify_repository(
     problems += [entry.damage for entry in read_trash(repository.backend, repository.sealer) if entry.damage]
     for problem in problems:
         run.report(problem)
-    standing = dict.fromkeys(refs, True)
+    intact = dict.fromkeys(refs, True)
     lost: set[SnapshotRef] = set()
     needed = np.zeros(len(index), dtype=np.bool_)
 
@@ -74,15 +74,15 @@ def verify_repository(
             needed[usage.chunks] = True
         for problem in problems:
             run.report(problem)
-        standing[ref] = not problems
+        intact[ref] = not problems
         if any(map(is_loss, problems)):
             lost.add(ref)
 
     scan_usage(repository, refs, index, note, threads=threads)
 
-    sound = np.array([index.is_live(pack) for pack in range(len(index.packs))], dtype=np.bool_)
+    live = np.array([index.is_live(pack) for pack in range(len(index.packs))], dtype=np.bool_)
     every = np.arange(len(index))
-    rows = every[needed | sound[index.locations(every).pack]]
+    rows = every[needed | live[index.locations(every).pack]]
     table = run.check_packs(chunk_table(index.ids(rows), np.arange(len(rows)), rows, index), index)
     run.read_back(select_rows(table, sample(len(table), share, seed)), index, None, progress)
 
@@ -94,7 +94,7 @@ def verify_repository(
 
         def judge(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
             if not isinstance(usage, SnapshotUsage) or (usage.chunks & bad).any():
-                standing[ref] = False
+                intact[ref] = False
             if isinstance(usage, SnapshotUsage) and (usage.chunks & gone).any():
                 lost.add(ref)
 
@@ -106,9 +106,9 @@ def verify_repository(
         if not index.is_lost(row)
     }
     return RepositoryVerifyResult(
-        sound=tuple(ref for ref, whole in standing.items() if whole),
-        damaged=tuple(ref for ref, whole in standing.items() if not whole),
-        lost=tuple(ref for ref in standing if ref in lost),
+        sound=tuple(ref for ref, whole in intact.items() if whole),
+        damaged=tuple(ref for ref, whole in intact.items() if not whole),
+        lost=tuple(ref for ref in intact if ref in lost),
         problems=tuple(
             problem
             for problem in run.problems

@@ -1,4 +1,4 @@
-"""Small streams in memory: a source from bytes, a sink into bytes."""
+"""A page source and a page sink for small files that are held in memory as bytes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class BytesSource:
 
 
 class BytesSink:
-    """A `PageSink` for a file of `size` bytes; pages that never come are zeros."""
+    """A `PageSink` that collects a file of `size` bytes in memory. Pages that are never written stay zero."""
 
     def __init__(self, size: int) -> None:
         self._size = size

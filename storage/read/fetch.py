@@ -21,17 +21,17 @@ from cw_snapshot.storage.pages import Bytes, page_buffer
 from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, chunk_table, plan_reads
 
 BATCH_BYTES = 2 << 20
-"""Most bytes of chunks decoded together, unless a single chunk is longer."""
+"""The most bytes of chunks that are decoded together, unless a single chunk is larger."""
 
 
 def read_stored(backend: Backend, index: ChunkIndex, read: PackRead) -> Bytes:
-    """The bytes of `read` as they are stored."""
+    """Fetch the byte range of `read` from its pack, still compressed and encrypted."""
     return backend.get_range(pack_name(index.packs[read.pack]), read.offset, read.length)
 
 
 @dataclass(frozen=True)
 class DecodedChunks:
-    """Some chunks, whole and in memory."""
+    """A batch of decompressed and verified chunks in one buffer."""
 
     data: memoryview
     places: list[tuple[int, int, int]]
@@ -39,7 +39,7 @@ class DecodedChunks:
 
 
 class ChunkFetcher:
-    """Reads the chunks of a table. One per thread."""
+    """Fetches, decrypts, decompresses and verifies the chunks of a `ChunkTable`. Use one per thread."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class ChunkFetcher:
         index: ChunkIndex,
         table: ChunkTable,
         key: bytes,
-        sealer: RepositoryCipher,
+        cipher: RepositoryCipher,
         *,
         others: bool = True,
     ) -> None:
@@ -59,15 +59,17 @@ class ChunkFetcher:
         self._index = index
         self._table = table
         self._key = key
-        self._sealer = sealer
+        self._cipher = cipher
         self._decompressor = Decompressor()
         # Reused, so it stays in the CPU caches and the kernel allocates no new pages.
-        self._opened = self._chunks = np.empty(0, np.uint8)
+        self._decrypted = self._chunks = np.empty(0, np.uint8)
 
     def chunks(
         self, read: PackRead, on_damage: Callable[[ChunkDamagedError], None] | None = None
     ) -> Iterator[tuple[int, memoryview]]:
-        """Row and bytes of every chunk of `read`. The bytes are valid until the next iteration."""
+        """Yield the table row and the bytes of every chunk of `read`. The bytes are valid until the next
+        iteration.
+        """
         for found in self.batches(read, on_damage):
             for row, begin, end in found.places:
                 yield row, found.data[begin:end]
@@ -80,16 +82,16 @@ class ChunkFetcher:
         stored: Bytes | None = None,
         into: NDArray[np.uint8] | None = None,
     ) -> Iterator[DecodedChunks]:
-        """Every chunk of `read`, in batches. Each chunk returned has the right hash.
+        """Yield the chunks of `read` in batches, each chunk verified against its id.
 
-        The next batch reuses the memory, unless `into` gives room for all of them.
+        The next batch reuses the memory, unless `into` has room for all of them.
 
-        :param on_damage: called for a damaged chunk, which is left out unless there is another copy; without
-            it the damage is raised if there is none.
+        :param on_damage: called for each damaged chunk, which is skipped unless it has an intact copy.
+            Without this callback, damage to a chunk that has no intact copy is raised.
         :param stored: the result of an earlier `read_stored`, if any.
         """
         data = memoryview(read_stored(self._backend, self._index, read) if stored is None else stored)
-        pack = self._sealer.for_pack(self._index.pack_salts[read.pack])
+        pack = self._cipher.for_pack(self._index.pack_salts[read.pack])
         ends = np.cumsum(self._table.raw[read.first : read.last], dtype=np.int64)
         first, before = read.first, 0
         while first < read.last:
@@ -124,7 +126,7 @@ class ChunkFetcher:
             same = (table.pack[0], table.offset[0]) == (self._table.pack[row], self._table.offset[row])
             name = pack_name(self._index.packs[table.pack[0]])
             for backend in self._backend.replicas(name) if same else [self._backend]:
-                other = ChunkFetcher(backend, self._index, table, self._key, self._sealer, others=False)
+                other = ChunkFetcher(backend, self._index, table, self._key, self._cipher, others=False)
                 with suppress(IntegrityError):
                     for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
                         place[:] = data
@@ -150,13 +152,13 @@ class ChunkFetcher:
         at = offset - np.uint32(begin)
         faults: dict[int, str] = {}
         if pack.overhead:
-            self._opened = _grow_buffer(self._opened, int(stored.sum(dtype=np.int64)))
+            self._decrypted = _grow_buffer(self._decrypted, int(stored.sum(dtype=np.int64)))
             places = zip(at.tolist(), stored.tolist(), offset.tolist(), strict=True)
-            sealed = ((data[here : here + size], place) for here, size, place in places)
-            faults = pack.decrypt_all(sealed, self._opened.data)
+            encrypted = ((data[here : here + size], place) for here, size, place in places)
+            faults = pack.decrypt_all(encrypted, self._decrypted.data)
             stored = stored - np.uint32(pack.overhead)
             at = np.cumsum(stored, dtype=np.uint32) - stored
-            data = self._opened.data
+            data = self._decrypted.data
         frames = FrameBatch(data, at, stored, table.codec[rows], table.raw[rows])
         faults = self._decompressor.decompress(frames, chunks[: bounds[-1]]) | faults
         expected = table.ids[rows].tobytes()

@@ -19,20 +19,20 @@ from cw_snapshot.storage.pages import PAGE_SIZE, Run
 Numbers = NDArray[np.int64]
 
 _ZEROS = -1
-"""In place of a chunk's number."""
+"""The chunk number of pages that are all zero."""
 
 
 @dataclass(frozen=True)
 class PageSpans:
-    """Pages and the chunks they belong to; arrays of equal length, ascending, without overlap."""
+    """Ranges of pages and the chunk that holds each, as parallel arrays, ascending and without overlap."""
 
     start: Numbers
     end: Numbers
-    """Addresses in pages. In bytes, the highest would overflow the type."""
+    """Like `start`, an address in pages: in bytes, the highest address would overflow the type."""
     chunk: Numbers
-    """A chunk has the same number in both snapshots."""
+    """The chunk's number from `number_chunks`, which is the same in both snapshots."""
     base: Numbers
-    """Address at which the chunk would begin; 0 for zeros, of which all pages are alike."""
+    """The page address at which the chunk begins; 0 for zero pages, which are all equal."""
 
     @property
     def nbytes(self) -> int:
@@ -41,11 +41,11 @@ class PageSpans:
 
 @dataclass(frozen=True)
 class PageDiff:
-    """How pages changed, by address. Sizes are in bytes."""
+    """How the pages at the same addresses differ between two snapshots, in bytes."""
 
     equal_bytes: int = 0
     changed_bytes: int = 0
-    """Present in both, in different chunks."""
+    """Pages that both snapshots have, but in different chunks."""
     new_bytes: int = 0
     gone_bytes: int = 0
 
@@ -55,22 +55,22 @@ class PageDiff:
 
 @dataclass(frozen=True)
 class ChunkDiff:
-    """What two snapshots have stored in common, wherever in memory it is. Bytes of pages, each chunk once."""
+    """How many bytes of chunks two snapshots share, at any address. Each chunk counts once, uncompressed."""
 
     common_bytes: int
     first_bytes: int
-    """Only in the first."""
+    """Chunks that only the first snapshot has."""
     second_bytes: int
 
 
 def number_chunks(ids: list[Ids]) -> list[Numbers]:
-    """Common numbers for the chunks of several manifests: equal for equal chunks."""
+    """Number the chunks of several manifests so that equal chunks get equal numbers."""
     _, numbers = unique_ids(np.concatenate([np.zeros((0, 4), np.uint64), *ids]))
     return np.split(numbers, np.cumsum([len(own) for own in ids])[:-1]) if ids else []
 
 
 def spans(extents: Extents, numbers: Numbers) -> PageSpans:
-    """The extents of a stream, with the common numbers of its manifest's chunks."""
+    """Convert a stream's extents to spans, given the result of `number_chunks` for its manifest."""
     start = (extents["start"] // PAGE_SIZE).astype(np.int64)
     zero = extents["chunk"] == ZERO
     chunk = np.full(len(extents), _ZEROS, np.int64)
@@ -80,7 +80,9 @@ def spans(extents: Extents, numbers: Numbers) -> PageSpans:
 
 
 def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
-    """Pages of a file, from its offset 0 on, as they are in memory at `places`, (address, bytes)."""
+    """Map the spans of a file to the memory ranges `places`, (address, bytes), which hold its pages in order
+    from offset 0.
+    """
     address, size = _in_pages(places)
     offset = np.cumsum(size) - size
     here, there, start, end = _overlaps(found.start, found.end, offset, offset + size)
@@ -91,14 +93,14 @@ def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
 
 
 def restrict(found: PageSpans, runs: list[Run]) -> PageSpans:
-    """The part of `found` that is in `runs`, (address, bytes), ascending."""
+    """Return the parts of `found` that lie in `runs`, which are (address, bytes) and ascending."""
     begin, size = _in_pages(runs)
     here, _, start, end = _overlaps(found.start, found.end, begin, begin + size)
     return PageSpans(start, end, found.chunk[here], found.base[here])
 
 
 def merge_spans(parts: list[PageSpans]) -> PageSpans:
-    """Spans that do not overlap, as one."""
+    """Merge sets of spans that do not overlap into one sorted set."""
     columns = {
         f.name: np.concatenate([np.zeros(0, np.int64), *(getattr(p, f.name) for p in parts)])
         for f in fields(PageSpans)
@@ -108,7 +110,7 @@ def merge_spans(parts: list[PageSpans]) -> PageSpans:
 
 
 def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
-    """How the pages of `first` changed in `second`."""
+    """Compare two sets of spans address by address."""
     a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
     same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
     both = int((end - start).sum()) * PAGE_SIZE
@@ -124,7 +126,7 @@ def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff
 
 
 def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
-    """Bytes of each chunk that is named."""
+    """Return the size in bytes of each chunk in `parts`, by chunk number."""
     found: dict[int, int] = {}
     for part in parts:
         data = part.chunk != _ZEROS
@@ -134,7 +136,7 @@ def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
 
 
 def _in_pages(runs: list[Run]) -> tuple[Numbers, Numbers]:
-    """Addresses and sizes."""
+    """Return the start addresses and the sizes of `runs`, both in pages."""
     starts, sizes = ([run[column] // PAGE_SIZE for run in runs] for column in (0, 1))
     return np.array(starts, np.int64), np.array(sizes, np.int64)
 
@@ -142,7 +144,9 @@ def _in_pages(runs: list[Run]) -> tuple[Numbers, Numbers]:
 def _overlaps(
     a_start: Numbers, a_end: Numbers, b_start: Numbers, b_end: Numbers
 ) -> tuple[Numbers, Numbers, Numbers, Numbers]:
-    """Where intervals of `a` and of `b` overlap: their indexes, start and end. Each side is ascending."""
+    """Intersect two ascending sets of intervals. Return for each overlap its index in `a`, its index in `b`,
+    its start and its end.
+    """
     edges = np.unique(np.concatenate([a_start, a_end, b_start, b_end]))
     start, end = edges[:-1], edges[1:]
     a = np.searchsorted(a_start, start, side="right") - 1

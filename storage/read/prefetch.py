@@ -1,4 +1,4 @@
-"""Decoding the first reads of a pour while its sinks don't exist yet."""
+"""Prefetching for a restore: decoding the first chunks before the processes that will receive them exist."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ _LAST_READ_SECONDS = 1.0
 
 
 class Prefetcher:
-    """Reads, decodes and verifies chunks in the background. An error only ends it: the pour repeats that
-    read and reports the error.
+    """Reads, decodes and verifies chunks in the background.
+
+    An error only ends the prefetching: `TreeReader.restore_pages` repeats that read and reports the error.
 
     :param memory: the most bytes of decoded chunks to hold.
     """
@@ -50,7 +51,9 @@ class Prefetcher:
             run_workers(self._monitor, reads, self._worker, name="cw-head", threads=threads)
 
     def _buffer_size(self, read: PackRead) -> int:
-        """The kernel aligns a mapping for huge pages only if its size is a multiple of theirs."""
+        """Return the size of the mapping for a read's chunks. A large one is rounded up to huge pages,
+        because only then does the kernel align it for them.
+        """
         size = int(self._table.raw[read.first : read.last].sum(dtype=np.int64))
         return size if size < _HUGE_PAGE else size + -size % _HUGE_PAGE
 
@@ -72,7 +75,9 @@ class Prefetcher:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Leave the cores to more urgent work. Decoding early costs fresh memory, so it needs idle ones."""
+        """Pause prefetching while more urgent work runs. Prefetching faults in fresh memory, so it pays off
+        only on idle cores.
+        """
         self._paused = True
         try:
             yield
@@ -82,18 +87,20 @@ class Prefetcher:
                 self._monitor.changed.notify_all()
 
     def wait(self) -> None:
-        """Wait until there is nothing more to decode, or no room for it."""
+        """Wait until everything is decoded, or the memory limit is reached."""
         self._thread.join()
 
     def cancel(self) -> None:
         """Stop and free the memory. Waits only briefly, because the store may hang. Idempotent."""
-        self._monitor.fail(StoppedError(what="the head start is over"))
+        self._monitor.fail(StoppedError(what="prefetching was cancelled"))
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
         self._decoded = {}
 
     def hand_over(self, table: ChunkTable) -> dict[PackRead, list[DecodedChunks]]:
-        """Stop, and hand over what is decoded, provided that the rows of `table` are the same chunks."""
-        self._monitor.fail(StoppedError(what="the pour has begun"))
+        """Stop prefetching and return the decoded chunks. Return none if `table` lists other chunks than the
+        prefetched one.
+        """
+        self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         self.wait()
         decoded, self._decoded = self._decoded, {}
         return decoded if np.array_equal(table.ids, self._table.ids) else {}

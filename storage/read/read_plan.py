@@ -1,4 +1,4 @@
-"""Which bytes of which packs are read, and which pages each chunk becomes. Pure.
+"""Planning a restore's reads: which byte ranges of which packs to fetch, and where each chunk goes. Pure.
 
 Chunks are sorted by pack and offset, and neighbours are read together, so that a restore reads
 packs from front to back in large pieces and decompresses each chunk once, however many streams
@@ -21,7 +21,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 
 @dataclass(frozen=True)
 class ReadLimits:
-    """How neighbours are read together. Bytes."""
+    """Limits, in bytes, for merging neighbouring chunks into one read."""
 
     longest: int = 8 << 20
     """Longest read, unless a single chunk is longer."""
@@ -31,17 +31,17 @@ class ReadLimits:
 
 @dataclass(frozen=True)
 class ChunkTable:
-    """Chunks to read, by pack and offset; arrays of equal length."""
+    """The chunks to read, as parallel arrays sorted by pack and offset."""
 
     ids: Ids
     pack: NDArray[np.uint32]
-    """Row in the index's `packs`."""
+    """The position of each chunk's pack in `ChunkIndex.packs`."""
     offset: NDArray[np.uint32]
     stored: NDArray[np.uint32]
     raw: NDArray[np.uint32]
     codec: NDArray[np.uint8]
     number: NDArray[np.int64]
-    """The chunk's place in the ids that were asked for."""
+    """The chunk's position among the requested ids."""
 
     def __len__(self) -> int:
         return len(self.pack)
@@ -49,25 +49,27 @@ class ChunkTable:
 
 @dataclass(frozen=True)
 class PackRead:
-    """One ranged read of a pack, and the rows of the chunk table that it gives."""
+    """One ranged read of a pack, and the rows of the chunk table that it covers."""
 
     pack: int
     offset: int
     length: int
     first: int
     last: int
-    """One beyond the last row."""
+    """The index after the last row of the chunk table that this read covers."""
 
 
 @dataclass(frozen=True)
 class ChunkDestinations:
-    """Where chunks go: those of table row r are the entries `bounds[r]` to `bounds[r + 1]`."""
+    """The streams and addresses to which chunks are written. Those of table row r are the entries `bounds[r]`
+    to `bounds[r + 1]`.
+    """
 
     bounds: NDArray[np.int64]
     sink: NDArray[np.int64]
-    """Number of the stream, in the order given."""
+    """The position of the destination stream among the requested streams."""
     start: NDArray[np.uint64]
-    """Address."""
+    """The address in that stream."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,7 @@ class ZeroRun:
 def chunk_table(
     ids: Ids, numbers: NDArray[np.int64], rows: NDArray[np.int64], index: ChunkIndex
 ) -> ChunkTable:
-    """The chunks `ids[numbers]`, which `index` has at `rows`, sorted by pack and offset."""
+    """Build the table of the chunks `ids[numbers]`, which `index` has at `rows`."""
     found = index.locations(rows)
     order = np.lexsort((found.offset, found.pack))
     return ChunkTable(
@@ -95,14 +97,14 @@ def chunk_table(
 
 
 def select_rows(table: ChunkTable, rows: NDArray[np.int64]) -> ChunkTable:
-    """Some rows of `table`, ascending."""
+    """Return a table with only these rows, which must be ascending."""
     return ChunkTable(**{field.name: getattr(table, field.name)[rows] for field in fields(table)})
 
 
 def find_wrong_length(
     streams: Sequence[Extents], known: NDArray[np.int64], raw: NDArray[np.uint32]
 ) -> int | None:
-    """The number of a chunk that is not as long in its pack as the extents that name it, or None.
+    """Return the number of a chunk whose length in its pack differs from that of its extents, or None.
 
     :param known: numbers of the chunks whose length in the pack is known.
     :param raw: that length in bytes, by number.
@@ -119,7 +121,7 @@ def find_wrong_length(
 
 
 def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
-    """Reads that together give every row of `table`, in its order."""
+    """Return the ranged reads that cover every row of `table`, in the table's order."""
     if not len(table):
         return []
     offset = table.offset.astype(np.int64)
@@ -141,7 +143,7 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
 
 
 def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
-    """The numbers of all chunks that the streams' extents name, ascending."""
+    """Return the numbers of all chunks that the streams' extents use, ascending."""
     numbers = [extents["chunk"][extents["chunk"] != ZERO] for extents in streams]
     most = max((int(found.max()) + 1 for found in numbers if len(found)), default=0)
     wanted = np.zeros(most, dtype=np.bool_)  # np.unique loads another part of numpy, for 50 ms
@@ -151,7 +153,7 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
 
 
 def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkDestinations:
-    """For every row of `table`, the extents of `streams` that want it."""
+    """Find for every row of `table` the streams and addresses at which its chunk belongs."""
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
     data = [extents[extents["chunk"] != ZERO] for extents in streams]
@@ -166,7 +168,7 @@ def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count
 
 
 def zero_runs(streams: Sequence[Extents]) -> list[ZeroRun]:
-    """All ZERO extents."""
+    """Return all ranges of zero pages in the streams."""
     runs = []
     for sink, extents in enumerate(streams):
         zero = extents[extents["chunk"] == ZERO]

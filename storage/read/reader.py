@@ -1,4 +1,4 @@
-"""Pouring a tree: a manifest in, the pages of its streams out.
+"""Reading a tree from a snapshot: a manifest goes in, and the pages of its streams come out.
 
 Pages come from packs in the packs' order, by several threads, each chunk read and decompressed
 once and verified against its id before any sink sees it.
@@ -54,7 +54,7 @@ MAX_FILE_SIZE = 256 << 20
 
 _ZERO_BATCH = 256
 _MIN_FETCHERS = 4
-"""Threads that fetch from the store: a single request does not saturate a network."""
+"""The fewest threads that fetch from the store, because a single request does not saturate a network."""
 
 _Task = PackRead | list[ZeroRun]
 
@@ -63,10 +63,10 @@ ProgressCallback = Callable[[int, int], None]
 
 
 def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
-    """The manifest of `ref`, compared with its hash.
+    """Read a manifest and verify it against its digest.
 
-    :raises ManifestDamagedError: it can't be trusted.
-    :raises ObjectMissingError: it is gone.
+    :raises ManifestDamagedError: the manifest is damaged.
+    :raises ObjectMissingError: the manifest does not exist.
     """
     name = layout.manifest_name(ref.digest)
     data = layout.read_verified(
@@ -78,7 +78,7 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
 
 
 class TreeReader:
-    """One tree's part of a snapshot."""
+    """Reads the streams of one tree from a snapshot."""
 
     def __init__(self, repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> None:
         """Load and check the manifest.
@@ -94,25 +94,25 @@ class TreeReader:
 
     @property
     def metadata(self) -> Mapping[str, Any]:
-        """What was given to `TreeWriter.finish`."""
+        """The metadata that was passed to `TreeWriter.finish`."""
         return self._manifest.metadata
 
     @property
     def streams(self) -> Mapping[str, ManifestStream]:
-        """By name."""
+        """The tree's streams, by name."""
         return self._manifest.streams
 
     @property
     def chunks(self) -> Ids:
-        """Ids of the chunks that the streams' extents name by number."""
+        """The ids of the tree's chunks. Extents refer to them by position."""
         return self._manifest.chunks
 
     def read_file(self, name: str) -> bytes:
-        """All bytes of one stream that was stored with a size."""
+        """Return the whole content of a stream that is a file."""
         return self.read_files([name])[name]
 
     def read_files(self, names: Sequence[str], *, threads: int = 1) -> dict[str, bytes]:
-        """All bytes of several streams, read together.
+        """Return the whole content of several file streams, read in one pass.
 
         :raises StreamMissingError: there is no such stream, or it has no size.
         """
@@ -138,7 +138,8 @@ class TreeReader:
         self.locate()
 
     def locate(self) -> tuple[ChunkIndex, ChunkTable]:
-        """Where the chunks of all streams are, by their numbers in the extents; for readers in another order.
+        """Return the index and the table of all the tree's chunks, for callers that read them in their own
+        order.
 
         :raises IntegrityError: the first thing that is missing.
         """
@@ -146,7 +147,7 @@ class TreeReader:
         return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
 
     def prefetch(self, names: Sequence[str], *, threads: int, memory: int) -> Prefetcher:
-        """Begin to decode up to `memory` bytes for a later :meth:`restore_pages` of exactly these streams.
+        """Start decoding up to `memory` bytes for a later :meth:`restore_pages` of exactly these streams.
 
         :raises IntegrityError: a chunk is missing.
         """
@@ -164,7 +165,7 @@ class TreeReader:
         limits: ReadLimits | None = None,
         head_start: Prefetcher | None = None,
     ) -> None:
-        """Deliver all pages of the streams named in `sinks`.
+        """Write all pages of each stream that is named in `sinks` to its sink.
 
         Index errors, wrong sizes and missing packs are found before the first page is delivered. A damaged
         chunk is found only when it is read, and it is never delivered. The first error stops all threads and
@@ -240,7 +241,7 @@ class TreeReader:
             return self._index
 
     def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
-        """The table of all chunks of `streams`, or an error that names what is not there."""
+        """Return the table of all chunks of `streams`, or raise an error that names what is missing."""
         ids = self._manifest.chunks
         numbers = wanted_chunks(streams)
         rows = index.find(ids[numbers])
@@ -261,7 +262,9 @@ class TreeReader:
 
 
 def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[int, list[Piece]]:
-    """The pieces of `chunks` for each sink, by number. Data contiguous on both sides is one piece."""
+    """Group decoded chunks into the writes for each sink, by sink number. Data that is contiguous in both
+    buffer and sink becomes one piece.
+    """
     if not chunks.places:
         return {}
     first, last = chunks.places[0][0], chunks.places[-1][0]
@@ -286,7 +289,7 @@ def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[in
 
 
 class ProgressCounter:
-    """Adds up what several threads have done."""
+    """Sums the bytes that several threads have processed, and reports the total to a callback."""
 
     def __init__(self, progress: ProgressCallback | None, total: int) -> None:
         self._progress = progress

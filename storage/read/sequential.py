@@ -2,7 +2,7 @@
 
 `TreeReader.restore_pages` delivers pages in the order of the packs, to sinks that take them in any order. A
 consumer that stores them again needs them stream by stream, each from its first address to its last. The data
-extents of all streams, one stream after the other, are cut into steps. The chunks of a step are read
+extents of all streams, one stream after the other, are divided into steps. The chunks of a step are read
 together, in the order of the packs, while the previous step is consumed: streams that were stored one after
 another are read in large pieces, and small files many at a time.
 """
@@ -29,24 +29,24 @@ from cw_snapshot.storage.read.reader import TreeReader
 
 @dataclass(frozen=True)
 class ReadAheadLimits:
-    """Memory for reading ahead, bytes of decompressed chunks."""
+    """Memory limits for reading ahead, in bytes of decompressed chunks."""
 
     step: int = 32 << 20
-    """Read at once. Two steps are held: one being consumed, one being read."""
+    """Bytes read in one step. Two steps are held: one being consumed, one being read."""
     kept: int = 0
-    """Cache for chunks that recur. Those that do not fit are read again."""
+    """Size of the cache for chunks that recur. Chunks that do not fit are read again."""
 
 
 @dataclass(frozen=True)
 class ReadAheadStep:
-    """Data extents whose chunks are read together."""
+    """A range of data extents whose chunks are read together."""
 
     stop: int
-    """One beyond its last extent, counted over all streams."""
+    """The index after the step's last extent, counted over all streams."""
     fetch: Sequence[int]
     """Numbers of the chunks to read, each once."""
     stay: Sequence[int]
-    """Those of them that later steps use too."""
+    """The chunks in `fetch` that stay cached for later steps."""
     drop: Sequence[int]
     """Numbers of the chunks to release after this step."""
 
@@ -54,7 +54,7 @@ class ReadAheadStep:
 def plan_steps(
     uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: ReadAheadLimits
 ) -> list[ReadAheadStep]:
-    """Cut the data extents of a tree into steps. Pure.
+    """Divide the data extents of a tree into steps. Pure.
 
     :param uses: the chunk's number for each extent, in order.
     :param sizes: bytes of each chunk, by number.
@@ -93,7 +93,9 @@ def plan_steps(
 
 
 class SequentialReader:
-    """The streams of a tree as sources. Use as a context manager, so that its threads end."""
+    """Offers the streams of a stored tree as `PageSource`s. Use it as a context manager, so that its threads
+    end.
+    """
 
     def __init__(
         self,
@@ -136,13 +138,13 @@ class SequentialReader:
         self._pool.shutdown(cancel_futures=True)
 
     def sources(self) -> Iterator[tuple[ManifestStream, PageSource]]:
-        """Every stream and its pages. Each source must be read to its end before the next is asked for."""
+        """Yield every stream with its pages. Read each source to its end before asking for the next."""
         chunks = self._chunks()
         for stream in self._streams:
             yield stream, _StreamPages(stream.extents, chunks)
 
     def _chunks(self) -> Iterator[Bytes]:
-        """The bytes of every data extent, in order."""
+        """Yield the bytes of every data extent, in order."""
         held: dict[int, Bytes] = {}
         at = 0
         coming = self._begin(self._steps[0]) if self._steps else []
@@ -163,8 +165,8 @@ class SequentialReader:
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
     def _read(self, table: ChunkTable, read: PackRead) -> dict[int, Bytes]:
-        key, sealer = self._repository.config.key, self._repository.sealer
-        fetcher = ChunkFetcher(self._backend, self._index, table, key, sealer)
+        key, cipher = self._repository.config.key, self._repository.sealer
+        fetcher = ChunkFetcher(self._backend, self._index, table, key, cipher)
         return {int(table.number[row]): bytes(chunk) for row, chunk in fetcher.chunks(read)}
 
 
@@ -178,7 +180,7 @@ class _StreamPages:
         self._data: memoryview | None = None
         """The current extent's data; None for zeros."""
         self._at = self._end = 0
-        """Its bytes delivered so far, and its length."""
+        """The bytes of the current extent that were delivered; `_end` is the extent's length."""
 
     def runs(self) -> list[Run]:
         start = self._extents["start"].astype(np.uint64)
@@ -203,5 +205,5 @@ class _StreamPages:
             done += count
 
     def finish(self) -> None:
-        """Nothing to check: every chunk was already verified against its id."""
+        """Release the last chunk. Nothing needs checking: every chunk was verified against its id."""
         self._data = None

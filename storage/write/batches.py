@@ -1,9 +1,8 @@
 """Splitting a source into batches of whole chunks, and putting the results back in order.
 
-A batch is what is read at once: a pooled buffer and the cuts in it. Batches of one stream are
-worked on by several threads, so they come out in any order; a `StreamState` puts the results
-back into the order of the addresses, because that order in the packs makes a restore read
-sequentially.
+A batch is what one read fills: a pooled buffer, with the chunk boundaries in it. Several threads process the
+batches of a stream, so they finish in any order. `StreamState` restores the address order, because that order
+in the packs lets a restore read sequentially.
 """
 
 from __future__ import annotations
@@ -28,19 +27,23 @@ T = TypeVar("T")
 
 
 def buffer_size(unit: int, params: ChunkerParams) -> int:
-    """Bytes of a buffer for reads of `unit` bytes: an open chunk goes before them."""
+    """Return the buffer size for reads of `unit` bytes. It leaves room for the unfinished chunk of the
+    previous read.
+    """
     return unit + params.maximum
 
 
 @dataclass(frozen=True)
 class ChunkedBuffer:
-    """A buffer and what was found in it. Pages from `cuts.open_from` on are repeated in the next one."""
+    """A buffer of pages and its chunk boundaries. Pages from `cuts.open_from` on are repeated in the next
+    buffer.
+    """
 
     buffer: Buffer
     cuts: ChunkBoundaries
 
     def chunks(self) -> list[memoryview]:
-        """The bytes of each chunk, in order."""
+        """Return a view of each chunk's bytes, in order."""
         data = ~self.cuts.zero
         begins = self.cuts.first[data] * PAGE_SIZE
         ends = begins + self.cuts.pages[data] * PAGE_SIZE
@@ -60,7 +63,7 @@ class ChunkedBuffer:
 def read_batches(
     source: PageSource, runs: Sequence[Run], pool: BufferPool[Buffer], params: ChunkerParams, unit: int
 ) -> Iterator[ChunkedBuffer]:
-    """Read `runs` of `source` in reads of `unit` bytes and cut them.
+    """Read `runs` of `source`, `unit` bytes at a time, and yield each buffer with its chunk boundaries.
 
     Every buffer comes from `pool`, and the consumer must return it. One is held at a time.
     """
@@ -88,7 +91,9 @@ def read_batches(
 
 @dataclass
 class BatchResult:
-    """A batch after hashing: its ids, and the frames of the chunks that are to be stored."""
+    """A processed batch: the ids of all its chunks, and the compressed frames of those that must be
+    stored.
+    """
 
     cut: ChunkedBuffer
     ids: bytes
@@ -97,13 +102,13 @@ class BatchResult:
 
 @dataclass
 class StreamState:
-    """One stream being stored. Hold the operation's lock to change it."""
+    """The progress of one stream that is being stored. Hold the monitor's lock to change it."""
 
     name: str
     size: int | None
     lane: str
     turn: int = 0
-    """Batches that were read first although their addresses come last."""
+    """The number of batches that were read first although their addresses come last."""
     submitted: int = 0
     """Batches handed out so far: the sequence number of the next."""
     appended: int = 0
@@ -114,12 +119,12 @@ class StreamState:
     ids: list[bytes] = field(default_factory=list)
 
     def all_ids(self) -> Ids:
-        """The chunk ids in the order of the addresses, one row per data extent."""
+        """Return the chunk ids in address order, one row per data extent."""
         ids = self._in_address_order(self.ids)
         return ids_from_bytes(b"".join(ids))
 
     def extents(self, chunks: NDArray[np.int64]) -> Extents:
-        """The extents in the order of the addresses; `chunks` has the number of each data extent's chunk."""
+        """Return the extents in address order. `chunks` has the chunk number of each data extent."""
         extents = np.empty(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
         if not len(extents):
             return extents

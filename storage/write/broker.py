@@ -1,4 +1,4 @@
-"""The broker of an operation that runs on one node alone."""
+"""Deduplication for an operation that runs on a single node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.storage.interfaces import Claim
 
 
 class LocalBroker:
-    """A `ChunkBroker` that answers from an index and from its own earlier grants."""
+    """A `ChunkBroker` that lets the first caller store each chunk that is not in the index."""
 
     def __init__(self, index: ChunkIndex) -> None:
         self._index = index

@@ -1,4 +1,4 @@
-"""Copying a snapshot into another repository, which cuts, names and stores chunks in its own way.
+"""Copying a snapshot into another repository, which has its own chunking parameters and keys.
 
 The streams are read back in order and stored again by a `TreeWriter`; what the other repository has already
 is not stored twice. The commit comes last and keeps the snapshot's id: an interrupted copy leaves no partial
@@ -23,19 +23,21 @@ from cw_snapshot.storage.write.safe_commit import add_commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _LANE = "copy"
-"""Streams come one after the other, so they can all lie in the same packs, in that order."""
+"""The pack lane of all streams. They are copied one after the other, so they can share packs in
+that order.
+"""
 
 OpenWriter = Callable[[ChunkBroker], TreeWriter]
-"""Makes a writer into the other repository."""
+"""Creates a writer into the target repository."""
 
 
 class SnapshotCopier:
     """Copies snapshots from one repository to another.
 
-    :param open_writer: makes the writer of one tree into `target`.
-    :param threads: threads that read and decompress; those that store are the writer's.
-    :param worker_init: called first in each of them.
-    :raises SameRepositoryError: they are the same.
+    :param open_writer: creates the writer of one tree into `target`.
+    :param threads: threads that read and decompress; the writer has its own.
+    :param worker_init: called first in each reading thread.
+    :raises SameRepositoryError: `source` and `target` are the same repository.
     """
 
     def __init__(
@@ -59,13 +61,13 @@ class SnapshotCopier:
         self._index: ChunkIndex | None = None
 
     def has(self, commit: Commit) -> bool:
-        """Whether the snapshot is in the other repository already."""
+        """Return whether the target repository already has this snapshot."""
         return self._target.backend.head(commit.ref.name) is not None
 
     def copy(self, commit: Commit) -> WriteStats:
-        """Copy one snapshot: once this returns, it exists in the other repository.
+        """Copy one snapshot. Once this returns, it exists in the target repository.
 
-        :raises IntegrityError: part of it, or of either index, can't be trusted.
+        :raises IntegrityError: the snapshot, or the index of either repository, is damaged.
         """
         if self._index is None or trash.boot_clock() - self._index.loaded > trash.trusted_seconds():
             self._index = self._source.load_index()  # a prune may have moved chunks

@@ -20,17 +20,19 @@ from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
 _GROWTH = 4
-"""The next interim index is due when the indexed bytes can grow by a quarter. An interruption then wastes at
-most a fifth of what was stored, and 100 GiB need about 30 objects: every reader has to read them all."""
+"""The next interim index is written when the unindexed packs reach a quarter of the indexed bytes. An
+interruption then wastes at most a fifth of what was stored, and 100 GiB need about 30 objects, which every
+reader must read.
+"""
 
 
 class IndexWriter:
     """Writes the index objects of one tree. Thread-safe."""
 
-    def __init__(self, backend: Backend, sealer: RepositoryCipher, *, least: int) -> None:
-        """:param least: bytes of packs that are worth an interim index."""
+    def __init__(self, backend: Backend, cipher: RepositoryCipher, *, least: int) -> None:
+        """:param least: the fewest bytes of packs for which an interim index is written."""
         self._backend = backend
-        self._sealer = sealer
+        self._cipher = cipher
         self._least = least
         self._lock = threading.Lock()
         self._pending: list[IndexedPack] = []
@@ -50,7 +52,9 @@ class IndexWriter:
         self._interim.append(self._write(packs))
 
     def finish(self, packs: Sequence[IndexedPack]) -> str | None:
-        """Index all packs of the tree; the digest of that object, or None if there are no packs."""
+        """Write one index of all the tree's packs, and delete the interim ones. Return its digest, or None if
+        there are no packs.
+        """
         if not packs:
             return None
         digest = self._write(packs)
@@ -61,7 +65,7 @@ class IndexWriter:
         return digest
 
     def _write(self, packs: Sequence[IndexedPack]) -> str:
-        data = encode_index(packs, self._sealer)
+        data = encode_index(packs, self._cipher)
         digest = layout.content_digest(data)
         self._backend.put(layout.index_name(digest), data)
         return digest

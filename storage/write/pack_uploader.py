@@ -1,9 +1,9 @@
-"""Packs under construction, one per lane, and their way to the store.
+"""Filling packs with compressed chunks, and uploading the full ones.
 
-A lane keeps chunks that will be read together in the same packs: one per rank, one for small files. A full
-pack is handed to the uploaders; its buffer comes back when it is durable. When no buffer is free and none is
-on its way, the fullest open pack of another lane is sealed early: more lanes than buffers make smaller packs,
-never a deadlock.
+Each *lane* has its own open pack, so that chunks that will be read together are stored together: there is one
+lane per rank and one for small files. A full pack goes to the uploader threads, and its buffer is free again
+once the pack is durable. If no buffer is free and no upload is pending, the fullest open pack is closed
+early. So having more lanes than buffers makes smaller packs, never a deadlock.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from cw_snapshot.storage.write.batches import Buffer
 
 
 class _OpenPack:
-    def __init__(self, buffer: Buffer, sealer: PackCipher, target: int, max_entries: int) -> None:
+    def __init__(self, buffer: Buffer, cipher: PackCipher, target: int, max_entries: int) -> None:
         self.buffer = buffer
-        self.builder = PackBuilder(buffer.data, sealer, target=target, max_entries=max_entries)
+        self.builder = PackBuilder(buffer.data, cipher, target=target, max_entries=max_entries)
         self.filling = 0
-        """Threads that are copying frames into it."""
+        """The number of threads that are copying frames into the pack."""
 
 
 class PackUploader:
-    """Takes frames lane by lane, makes packs of them and stores these. Thread-safe."""
+    """Appends frames to one open pack per lane, and uploads the full packs. Thread-safe."""
 
     def __init__(
         self,
         monitor: PipelineMonitor,
         backend: Backend,
         buffers: BufferPool[Buffer],
-        sealer: RepositoryCipher,
+        cipher: RepositoryCipher,
         *,
         target: int,
         max_entries: int,
@@ -44,7 +44,7 @@ class PackUploader:
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
     ) -> None:
-        """Packs are sealed at `target` bytes or `max_entries` chunks; `uploaders` threads store them.
+        """Start `uploaders` threads. A pack is full at `target` bytes or `max_entries` chunks.
 
         :param on_stored: called by these threads with each pack that is durable.
         """
@@ -52,15 +52,15 @@ class PackUploader:
         self._monitor = monitor
         self._backend = backend
         self._buffers = buffers
-        self._sealer = sealer
+        self._cipher = cipher
         self._target = target
         self._max_entries = max_entries
         self._open: dict[str, _OpenPack] = {}
         self._stored: list[IndexedPack] = []
-        self._sealed: WorkQueue[_OpenPack] = WorkQueue(monitor)
-        self._crew = WorkerPool(
+        self._closed_packs: WorkQueue[_OpenPack] = WorkQueue(monitor)
+        self._workers = WorkerPool(
             monitor,
-            self._sealed,
+            self._closed_packs,
             lambda: self._upload,
             name="cw-upload",
             threads=uploaders,
@@ -91,28 +91,30 @@ class PackUploader:
     @property
     def backlogged(self) -> bool:
         """Whether a full pack waits because all uploaders are busy: the store is slower than we are."""
-        return not self._sealed.empty
+        return not self._closed_packs.empty
 
     def finish(self) -> list[IndexedPack]:
-        """Seal the open packs and wait until all are durable. Returns all stored packs."""
+        """Close the open packs, wait until all packs are durable, and return them."""
         with self._monitor.changed:
             for lane in list(self._open):
                 self._close_pack(lane)
-            self._sealed.close()
-        self._crew.join()
+            self._closed_packs.close()
+        self._workers.join()
         self._monitor.check()
         return self._stored
 
     def join(self) -> None:
         """Wait for the threads to end, after `finish` or a failure."""
-        self._crew.join()
+        self._workers.join()
 
     def _pack_of(self, lane: str) -> _OpenPack:
-        """The lane's open pack, or a new one. The caller holds the lock, which is released while waiting."""
+        """Return the lane's open pack, starting one if needed. The caller holds the lock, which is released
+        while waiting.
+        """
         while lane not in self._open:
             if self._buffers.available:
-                sealer = self._sealer.for_new_pack()
-                self._open[lane] = _OpenPack(self._buffers.take(), sealer, self._target, self._max_entries)
+                cipher = self._cipher.for_new_pack()
+                self._open[lane] = _OpenPack(self._buffers.take(), cipher, self._target, self._max_entries)
             elif self._no_upload_pending():
                 self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
             else:
@@ -125,7 +127,7 @@ class PackUploader:
         return self._buffers.taken == len(self._open)
 
     def _close_pack(self, lane: str) -> None:
-        self._sealed.put(self._open.pop(lane))
+        self._closed_packs.put(self._open.pop(lane))
 
     def _upload(self, pack: _OpenPack) -> None:
         with self._monitor.changed:

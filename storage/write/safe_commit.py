@@ -1,11 +1,10 @@
-"""Committing a snapshot that relies on existing chunks while prunes may run.
+"""Committing a snapshot safely while prunes may be deleting chunks that it relies on.
 
-A take reads the index once and then relies on it throughout. A prune may condemn a part of that, and deletes
-it when the shortest grace is over, not before. So a commit that comes within a safe part of the shortest
-grace only checks that all packs exist, in case that rule was broken: a clock was set forward, or a prune ran
-with `--alone`. A later commit checks everything again. The time is measured by a clock that counts while the
-machine sleeps: a laptop that was closed in the middle of a take is late
-(https://github.com/kopia/kopia/issues/1949).
+A take reads the index once and relies on it throughout. A prune may mark some of those packs for deletion,
+but deletes them only after the shortest grace period. So a commit that comes well within that period only
+checks that all packs still exist, in case a clock was set forward or a prune ran with `--alone`. A later
+commit checks everything again. The time is measured by a clock that counts during suspend, so a take that was
+suspended counts as late (https://github.com/kopia/kopia/issues/1949).
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from cw_snapshot.storage.read.reader import load_manifest
 def commit_safely(
     repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
-    """:meth:`Repository.commit` for manifests that were written against an index.
+    """Call :meth:`Repository.commit` after checking that no prune has removed what the manifests need.
 
     :param index: the index that the operation's broker relied on.
     :param fields: what `Repository.commit` takes.
@@ -45,7 +44,7 @@ def commit_safely(
 
 
 def add_commit_safely(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
-    """The same for :meth:`Repository.add_commit`."""
+    """Call :meth:`Repository.add_commit` with the checks of :func:`commit_safely`."""
     made = False
 
     def create() -> SnapshotRef | None:
@@ -64,8 +63,9 @@ def _create_safely(
     indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
 ) -> None:
-    """Unless something is missing, call `create`, which returns the snapshot if it made one. Check again if
-    that took long."""
+    """Check that the snapshot's data exists, then call `create`, which returns the snapshot if it made one.
+    If that took long, check again, and delete the commit on failure.
+    """
     loaded = index.loaded
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
     if late or not _packs_exist(repository, index, indexes):
@@ -82,7 +82,7 @@ def _create_safely(
 
 
 def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
-    """Check the packs that the snapshot may rely on, and those that its own index objects name."""
+    """Return whether all packs exist that the snapshot may rely on or that its own index objects name."""
 
     def packs_in(digest: str) -> list[str]:
         return [pack.digest for pack in repository.read_index(digest)]
@@ -97,7 +97,8 @@ def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[st
 
 
 def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
-    """Raise unless everything that the manifests need is there, and stays for the shortest grace at least.
+    """Raise `PrunedMeanwhileError` unless all that the manifests need exists, and will stay for the shortest
+    grace period.
 
     Returns the time of the check, by `boot_clock`.
     """

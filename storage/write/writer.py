@@ -1,6 +1,6 @@
 """Storing a tree: streams in, packs, an index and a manifest out.
 
-    caller's thread   read a unit, cut it                       (buffers from a pool)
+    caller's thread   read a batch, find its chunks             (buffers from a pool)
     worker threads    hash, ask the broker, compress what is ours
                       append to the lane's pack, in stream order
     uploader threads  hash and store full packs, and now and then an interim index
@@ -53,34 +53,34 @@ from cw_snapshot.storage.write.pack_uploader import PackUploader
 
 @dataclass(frozen=True)
 class WriterSizes:
-    """Sizes that a writer works with. The defaults suit everything but tests."""
+    """The sizes of a writer's reads and packs. Only tests need other values than the defaults."""
 
     read_unit: int = 8 << 20
-    """Bytes read and cut at once; whole pages."""
+    """Bytes that are read and chunked at once; whole pages."""
     pack_target: int = 32 << 20
-    """Bytes of frames at which a pack is sealed."""
+    """A pack is closed when its frames reach this many bytes."""
     pack_entries: int = 8192
-    """Chunks at which a pack is sealed, however small they are."""
+    """A pack is closed at this many chunks, however small they are."""
     uploaders: int = 2
     """Threads that store packs."""
 
 
 @dataclass(frozen=True)
 class WriteStats:
-    """What a writer has done so far. Bytes are those of pages unless said otherwise."""
+    """What a writer has processed so far. All sizes but `stored_bytes` are uncompressed."""
 
     seen_bytes: int = 0
     zero_bytes: int = 0
     known_bytes: int = 0
-    """The repository had them."""
+    """Chunks that the repository already had."""
     peer_bytes: int = 0
-    """Stored by a peer in this operation, or seen before in this tree."""
+    """Chunks that another node stores in this operation, or that occurred earlier in this tree."""
     new_bytes: int = 0
-    """Stored by this writer."""
+    """Chunks that this writer stored."""
     stored_bytes: int = 0
-    """The new ones as stored, compressed."""
+    """The compressed size of the chunks that this writer stored."""
     chunks: int = 0
-    """Data extents: a chunk that occurs twice counts twice."""
+    """The number of chunks seen. A chunk that occurs twice counts twice."""
     new_chunks: int = 0
 
     def plus(self, other: WriteStats) -> WriteStats:
@@ -90,19 +90,19 @@ class WriteStats:
 
 @dataclass(frozen=True)
 class BufferCounts:
-    """How a memory budget is spent."""
+    """The numbers of read buffers and pack buffers that fit in a memory budget."""
 
     batches: int
     packs: int
 
 
 _BATCHES_PER_THREAD = 4
-"""One is being processed, one is being read, and two wait. More would only be cold memory."""
+"""Read buffers per thread: one is processed, one is read, and two wait. More would stay unused."""
 
 
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """How many read and pack buffers fit in `budget` bytes, at least two of each. Reading gets half, or as
-    much as `threads` can use. The rest goes to packs, which queue up when the store is slow.
+    """Divide `budget` bytes into read buffers and pack buffers, at least two of each. Reading gets half, or
+    as much as `threads` can use. The rest goes to packs, which queue up when the store is slow.
 
     A batch is counted twice, for what its chunks become when they are compressed.
 
@@ -190,7 +190,7 @@ class TreeWriter:
             worker_init=worker_init,
         )
         self._batches: WorkQueue[_QueuedBatch] = WorkQueue(monitor)
-        self._crew = WorkerPool(
+        self._workers = WorkerPool(
             monitor,
             self._batches,
             self._chunk_worker,
@@ -210,12 +210,14 @@ class TreeWriter:
 
     @property
     def buffer_bytes(self) -> int:
-        """The most that the buffers can hold until the next `resize`."""
+        """The most bytes that the buffers can occupy until the next `resize`."""
         return self._buffers.capacity * self._batch_cost + self._packs.capacity * self._pack_cost
 
     def resize(self, memory: int) -> None:
-        """From any thread: use so many bytes for buffers, but at least the minimum, and at most what it was
-        given at first. Buffers beyond that are freed once their content is stored."""
+        """Change the memory budget for buffers, within the minimum and the initial budget. Thread-safe.
+
+        Buffers beyond the new budget are freed once their content is stored.
+        """
         memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
         try:
             counts = divide_memory(memory, self._sizes, self._params, self._threads)
@@ -256,7 +258,8 @@ class TreeWriter:
                 self._streams.append(stream)
 
     def finish(self, metadata: Mapping[str, Any]) -> ManifestRef:
-        """Make everything durable, then write index and manifest. All `add_stream` have returned.
+        """Wait until all packs are durable, then write the index and the manifest. Call it after every
+        `add_stream` has returned.
 
         :param metadata: a JSON object, kept in the manifest.
         """
@@ -268,7 +271,7 @@ class TreeWriter:
                         raise InternalError(what="a tree was finished while streams were added, or twice")
                     self._finished = True
                 self._batches.close()
-                self._crew.join()
+                self._workers.join()
                 self._monitor.check()
                 index = self._indexes.finish(self._lanes.finish())
                 return self._write_manifest(metadata, index)
@@ -280,7 +283,7 @@ class TreeWriter:
         if not self._finished:
             self._monitor.fail(StoppedError(what="storing the tree was aborted."), reported=True)
             self._finished = True
-        self._crew.join()
+        self._workers.join()
         self._lanes.join()
 
     def __enter__(self) -> TreeWriter:
@@ -320,7 +323,9 @@ class TreeWriter:
         return work
 
     def _process(self, found: ChunkedBuffer, compressor: Compressor) -> BatchResult:
-        """Hash, claim and compress the chunks of one batch, whose frames may lie in its buffer."""
+        """Hash the chunks of one batch, ask the broker which to store, and compress those. The resulting
+        frames may point into the batch's buffer.
+        """
         key = self._repository.config.key
         chunks = found.chunks()
         ids = [chunk_id(chunk, key) for chunk in chunks]

@@ -227,7 +227,8 @@ def lock_one_by_one(stage: Stage) -> None:
 	for (size_t i = 0; i < session->count; i++) {
 		memset(session->chosen, 0, session->count);
 		session->chosen[i] = 1;
-		bad |= cw_run_calls(session->worker, session->count, &lock, session->chosen, limit_ms, NULL, NULL) > 0;
+		bad |= cw_run_calls(session->worker, session->count, &lock, session->chosen, limit_ms,
+			NULL, NULL) > 0;
 	}"""
     program_with(stage, "session.c", ("int bad = ask(session, &lock, -1, deadline);", one_by_one))
 

@@ -35,7 +35,7 @@ SOUND = entry()[0].objects.popitem()[1]
 def test_round_trip() -> None:
     backend, name = entry()
     (found,) = read_trash(backend, OWNER)
-    assert (found.name, found.condemned, found.deletable_at) == (name, 1e9, 1e9 + 86400)
+    assert (found.name, found.marked, found.deletable_at) == (name, 1e9, 1e9 + 86400)
     assert (found.packs, found.manifests) == (frozenset(PACKS), frozenset(MANIFESTS))
     assert read_trash(backend, OWNER, known=[name]) == []
     assert marked_among([found], [*PACKS, "f" * 64]) == frozenset(PACKS)
@@ -85,10 +85,10 @@ def test_any_bytes(data: bytes) -> None:
 
 
 def test_encrypted() -> None:
-    backend, sealer = MemoryBackend(Clock()), RepositoryCipher("ab" * 16, bytes(32))
-    mark_for_deletion(backend, sealer, timedelta(), PACKS, [])
+    backend, cipher = MemoryBackend(Clock()), RepositoryCipher("ab" * 16, bytes(32))
+    mark_for_deletion(backend, cipher, timedelta(), PACKS, [])
     assert PACKS[0].encode() not in backend.objects[backend.only("trash/")]
-    assert read_trash(backend, sealer)[0].packs == frozenset(PACKS)
+    assert read_trash(backend, cipher)[0].packs == frozenset(PACKS)
     assert read_trash(backend, RepositoryCipher("ab" * 16, bytes(31) + b"1"))[0].damage is not None
 
 

@@ -39,21 +39,21 @@ def test_the_documented_bytes() -> None:
 
 def test_of_an_encrypted_repository() -> None:
     """The salts of packs are in it: to read a chunk takes no further request."""
-    sealer = RepositoryCipher("ab" * 16, b"k" * 32)
+    cipher = RepositoryCipher("ab" * 16, b"k" * 32)
     packs = [replace(pack, salt=bytes([at]) * 32, size=pack.size + 48) for at, pack in enumerate(PACKS)]
     for pack in packs:
         pack.entries["offset"] += 32
     try:
-        data = encode_index(packs, sealer)
-        assert [pack.salt for pack in decode_index(data, "index/x", sealer)] == [p.salt for p in packs]
+        data = encode_index(packs, cipher)
+        assert [pack.salt for pack in decode_index(data, "index/x", cipher)] == [p.salt for p in packs]
         assert data[:16] == b"CWSNSEAL" + struct.pack("<II", 1, 0)
-        inside = bytes(sealer.decrypt(data, "index"))
+        inside = bytes(cipher.decrypt(data, "index"))
         assert inside[:40] == b"CWSNINDX" + struct.pack("<IIQ", 2, 3, 8) + bytes.fromhex("ab" * 16)
         assert inside[40 + 48 : 40 + 80] == bytes(32)
         with pytest.raises(IndexDamagedError):
             decode_index(data, "index/x", OWNER)
         with pytest.raises(IndexDamagedError, match="not encrypted"):
-            decode_index(SOUND, "index/x", sealer)
+            decode_index(SOUND, "index/x", cipher)
     finally:
         for pack in packs:
             pack.entries["offset"] -= 32

@@ -52,9 +52,9 @@ def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None
 
     monitor = PipelineMonitor()
     buffers = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 3)
-    sealer = RepositoryCipher("0" * 32, None)
+    cipher = RepositoryCipher("0" * 32, None)
     lanes = PackUploader(
-        monitor, FaultyBackend(backend, hold), buffers, sealer, target=1, max_entries=8, uploaders=1
+        monitor, FaultyBackend(backend, hold), buffers, cipher, target=1, max_entries=8, uploaders=1
     )
     frame = Frame(b"i" * 32, 0, PAGE_SIZE, bytes(PAGE_SIZE))
     lanes.append("lane", [frame])  # one frame fills a pack
@@ -82,8 +82,8 @@ def test_no_pack_is_stored_before_its_last_frame_is_in_it(
     monitor = PipelineMonitor()
     buffers = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), 2)
     watched = FaultyBackend(backend, lambda verb, name: stored.set())
-    sealer = RepositoryCipher("0" * 32, None)
-    lanes = PackUploader(monitor, watched, buffers, sealer, target=1, max_entries=8, uploaders=1)
+    cipher = RepositoryCipher("0" * 32, None)
+    lanes = PackUploader(monitor, watched, buffers, cipher, target=1, max_entries=8, uploaders=1)
     data = random_pages(1)
     lanes.append("lane", [Frame(b"i" * 32, 0, PAGE_SIZE, data)])
     (pack,) = lanes.finish()

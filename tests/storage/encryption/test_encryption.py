@@ -153,23 +153,23 @@ def test_swapped_packs(backend: MemoryBackend, encrypted: Repository) -> None:
 
 def test_swapped_frames() -> None:
     """The hashes of chunks would tell it too: so without them."""
-    sealer = RepositoryCipher("ab" * 16, bytes(32))
-    pack, other = sealer.for_new_pack(), sealer.for_new_pack()
+    cipher = RepositoryCipher("ab" * 16, bytes(32))
+    pack, other = cipher.for_new_pack(), cipher.for_new_pack()
     frame = memoryview(bytearray(100 + pack.overhead))
     pack.encrypt(b"x" * 100, 48, frame)
     assert b"xx" not in bytes(frame)
-    assert sealer.for_pack(pack.salt).decrypt(frame, 48) == b"x" * 100
+    assert cipher.for_pack(pack.salt).decrypt(frame, 48) == b"x" * 100
     for opener, offset in ((pack, 164), (other, 48)):
         with pytest.raises(ValueError, match="another"):
             opener.decrypt(frame, offset)
 
 
 def test_an_object_of_another_kind_or_repository() -> None:
-    sealer = RepositoryCipher("ab" * 16, bytes(32))
-    sealed = sealer.encrypt(b"x", "index")
-    assert bytes(sealer.decrypt(sealed, "index")) == b"x"
-    assert sealer.encrypt(b"x", "index") != sealed
-    for opener, kind in ((sealer, "manifest"), (RepositoryCipher("cd" * 16, bytes(32)), "index")):
+    cipher = RepositoryCipher("ab" * 16, bytes(32))
+    sealed = cipher.encrypt(b"x", "index")
+    assert bytes(cipher.decrypt(sealed, "index")) == b"x"
+    assert cipher.encrypt(b"x", "index") != sealed
+    for opener, kind in ((cipher, "manifest"), (RepositoryCipher("cd" * 16, bytes(32)), "index")):
         with pytest.raises(ValueError, match="does not open"):
             opener.decrypt(sealed, kind)
 
