@@ -73,7 +73,7 @@ class Job:
     size: int
     taken: dict[SnapshotRef, Take] = field(default_factory=dict)
     late: int = 0
-    """Takes that were given up, because a prune had condemned what they relied on."""
+    """Takes that were given up, because a prune had marked what they relied on."""
 
     def run(self, stop: threading.Event) -> None:
         rng = np.random.default_rng(ord(self.name))
@@ -154,7 +154,7 @@ def measure(report: Report, folder: Path, seconds: float, size: int) -> None:
     report.add(at_most("snapshots_lost", len(kept - whole), unit="", most=0, notes=notes))
 
     late = sum(job.late for job in jobs)
-    given_up = f"{late} more were given up: a prune had condemned what they relied on"
+    given_up = f"{late} more were given up: a prune had marked what they relied on"
     report.add(Row("takes", 60 * len(taken) / lasted, "/min", notes=given_up))
     report.add(Row("take", median(take.seconds for take in taken.values()), "s"))
     report.add(Row("prunes", 60 * len(prunes) / lasted, "/min"))

@@ -68,19 +68,19 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     done = "would be " if options.dry_run else ""
     outcome = "deleted, but not freed" if versioned else "freed"
     gone = set(result.removed)
-    for verdict in result.verdicts:
-        why = f"kept: {', '.join(verdict.reasons)}" if verdict.stays else f"{done}deleted"
-        if not verdict.stays and verdict.ref not in gone:
+    for decision in result.decisions:
+        why = f"kept: {', '.join(decision.reasons)}" if decision.stays else f"{done}deleted"
+        if not decision.stays and decision.ref not in gone:
             why = "could not be deleted"
-        click.echo(f"{verdict.ref.job}/{verdict.ref.snapshot}  {why}")
+        click.echo(f"{decision.ref.job}/{decision.ref.snapshot}  {why}")
     click.echo(
         f"{size_text(result.deleted_bytes)} {done}{outcome}: {result.deleted} packs"
         + ("" if options.at_once else " that were marked for deletion earlier")
     )
     if result.copied_bytes:
         click.echo(f"{size_text(result.copied_bytes)} {done}copied out of packs that are mostly garbage")
-    if result.condemned or not options.at_once:
-        click.echo(f"{size_text(result.condemned_bytes)} {done}marked for deletion: {result.condemned} packs")
+    if result.marked or not options.at_once:
+        click.echo(f"{size_text(result.marked_bytes)} {done}marked for deletion: {result.marked} packs")
     waiting = sum(pack.size for pack in result.plan.waiting)
     if waiting:
         click.echo(f"{size_text(waiting)} marked for deletion earlier, and not due yet")
@@ -89,7 +89,7 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
             f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it, but a "
             "running take may; a later prune checks again"
         )
-    if result.condemned or waiting:
+    if result.marked or waiting:
         click.echo("a prune after --free-after frees what is marked for deletion")
 
 
@@ -156,23 +156,23 @@ def prune_command(
         raise SnapshotNotFoundError(token=f"latest:{job}")
     what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
     with audit.action(context.settings, "prune", **what) as line:
-        result = prune(repository, options, told=note)
+        result = prune(repository, options, log=note)
         line["deleted_packs"] = result.deleted
         if result.problems:
             line |= audit.outcome_of(result.problems[0])
-    versioned = bool(result.deleted or result.condemned) and repository.backend.keeps_deleted()
+    versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     document = {
         "dry_run": dry_run,
         "snapshots": [
-            {"job": v.ref.job, "snapshot": v.ref.snapshot, "kept": list(v.reasons)} for v in result.verdicts
+            {"job": v.ref.job, "snapshot": v.ref.snapshot, "kept": list(v.reasons)} for v in result.decisions
         ],
         "deleted": [f"{ref.job}/{ref.snapshot}" for ref in result.removed],
         "freed_packs": 0 if versioned else result.deleted,
         "freed_bytes": 0 if versioned else result.deleted_bytes,
         "versioned_bytes": result.deleted_bytes if versioned else 0,
         "copied_bytes": result.copied_bytes,
-        "condemned_packs": result.condemned,
-        "condemned_bytes": result.condemned_bytes,
+        "condemned_packs": result.marked,
+        "condemned_bytes": result.marked_bytes,
         "waiting_bytes": sum(pack.size for pack in result.plan.waiting),
         "fresh_bytes": result.plan.fresh_bytes,
         "retained": result.retained,

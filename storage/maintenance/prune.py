@@ -81,7 +81,7 @@ class PruneOptions:
 class PruneResult:
     """What a prune did, or with `dry_run` what it would do."""
 
-    verdicts: list[RetentionDecision] = field(default_factory=list)
+    decisions: list[RetentionDecision] = field(default_factory=list)
     """The retention decision for each snapshot, if there were rules."""
     removed: list[SnapshotRef] = field(default_factory=list)
     plan: PrunePlan = field(default_factory=PrunePlan)
@@ -92,9 +92,9 @@ class PruneResult:
     """The number of objects that the store did not let us delete."""
     copied_bytes: int = 0
     """Size of the new packs."""
-    condemned: int = 0
+    marked: int = 0
     """The number of packs that this run marked for deletion."""
-    condemned_bytes: int = 0
+    marked_bytes: int = 0
     interrupted: bool = False
     """Whether deleting stopped early, because another prune marked packs that this one relied on. The next
     prune deletes the rest.
@@ -112,11 +112,11 @@ def prune(
     options: PruneOptions,
     *,
     sizes: WriterSizes | None = None,
-    told: Callable[[str], None] = lambda _: None,
+    log: Callable[[str], None] = lambda _: None,
 ) -> PruneResult:
     """Apply the retention rules, if there are any, and free space.
 
-    :param told: called with a human-readable description of the next step.
+    :param log: called with a human-readable description of the next step.
     :raises PruneRefusedError: something that snapshots need is damaged or missing; nothing was deleted.
     :raises NoRoomToPruneError: the store is full, and stays so.
     :raises UsageError: the grace is shorter than writers rely on.
@@ -126,7 +126,7 @@ def prune(
         raise UsageError(
             what=f"a grace under {shortest:.0f} s is safe only while nobody else uses the repository"
         )
-    return _PruneRun(repository, options, sizes, told).run()
+    return _PruneRun(repository, options, sizes, log).run()
 
 
 @dataclass
@@ -138,7 +138,7 @@ class RepositoryScan:
     now: float
     """When the scan began, by the store's clock."""
     entries: list[TrashEntry]
-    verdicts: list[RetentionDecision]
+    decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
     packs: dict[str, StoredObject]
     """The existing packs, by digest."""
@@ -159,7 +159,7 @@ def scan_repository(
     job: str | None,
     *,
     threads: int,
-    told: Callable[[str], None],
+    log: Callable[[str], None],
     clock: Callable[[], float],
 ) -> RepositoryScan:
     """Read trash, commits, manifests and indexes, and list the packs.
@@ -175,14 +175,14 @@ def scan_repository(
     now = clock()
     entries = trash.read_trash(repository.backend, repository.sealer)
     refs = repository.list_snapshots()
-    verdicts = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
-    going = {decision.ref for decision in verdicts if not decision.stays}
+    decisions = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
+    going = {decision.ref for decision in decisions if not decision.stays}
     packs = {
         digest: found
         for found in repository.backend.list(layout.PACKS)
         if (digest := layout.digest_of(found.name)) is not None
     }
-    told(f"reading what {len(refs)} snapshots need")
+    log(f"reading what {len(refs)} snapshots need")
     problems: list[IntegrityError] = []
     index = repository.load_index(problems.append, [entry for entry in entries if entry.damage is None])
     needed, leaving = np.zeros(len(index), np.bool_), np.zeros(len(index), np.bool_)
@@ -206,7 +206,7 @@ def scan_repository(
     if problems:
         raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
     return RepositoryScan(
-        began, now, entries, verdicts, packs, index, needed, leaving, manifests, leaving_manifests
+        began, now, entries, decisions, packs, index, needed, leaving, manifests, leaving_manifests
     )
 
 
@@ -228,13 +228,13 @@ class _PruneRun:
         repository: Repository,
         options: PruneOptions,
         sizes: WriterSizes | None,
-        told: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._repository = repository
         self._backend = repository.backend
         self._options = options
         self._sizes = sizes
-        self._log = told
+        self._log = log
         self._result = PruneResult()
         self._lock = threading.Lock()
         self._trash_read_at = 0.0
@@ -246,12 +246,12 @@ class _PruneRun:
             scan = self._scan(options.policy)
         except PruneRefusedError:  # or another prune has moved it while we looked
             scan = self._scan(options.policy)
-        result.verdicts = scan.verdicts
+        result.decisions = scan.decisions
         result.plan = plan = plan_prune(self._pack_infos(scan), self._limits())
         if options.dry_run:
-            result.removed = [decision.ref for decision in result.verdicts if not decision.stays]
+            result.removed = [decision.ref for decision in result.decisions if not decision.stays]
             result.deleted, result.deleted_bytes = _total(plan.delete)
-            result.condemned, result.condemned_bytes = _total([*plan.mark, *_live(plan.copy)])
+            result.marked, result.marked_bytes = _total([*plan.mark, *_live(plan.copy)])
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
         if self._delete_snapshots():
@@ -268,13 +268,13 @@ class _PruneRun:
             # Damaged entries can go: what they named was just marked again.
             self._delete_if_permitted(entry.name for entry in scan.entries if entry.damage)
             self._repack(scan, plan)
-            if options.at_once and result.condemned:
+            if options.at_once and result.marked:
                 gone |= self._delete_repacked()
             with suppress(StoreFullError):  # unmerged indexes work too
                 merge_indexes(self._repository, gone | _lost_packs(scan))
         except StoreFullError as error:
             result.full = error
-            if not (result.deleted or result.condemned or result.plan.waiting):  # else there will be room
+            if not (result.deleted or result.marked or result.plan.waiting):  # else there will be room
                 deleted = [f"deleted: {ref.job}/{ref.snapshot}" for ref in result.removed]
                 raise NoRoomToPruneError(**error.fields, evidence=[*error.evidence, *deleted]) from error
         return result
@@ -287,7 +287,7 @@ class _PruneRun:
             policy,
             self._options.job,
             threads=self._options.threads,
-            told=self._log,
+            log=self._log,
             clock=self._clock,
         )
         self._trash_read_at = scan.began
@@ -348,7 +348,7 @@ class _PruneRun:
 
     def _delete_snapshots(self) -> bool:
         """Delete the snapshots that the rules expire. Return whether any of them could not be deleted."""
-        going = [decision.ref for decision in self._result.verdicts if not decision.stays]
+        going = [decision.ref for decision in self._result.decisions if not decision.stays]
         for ref in going:
             if pins.is_pinned(self._repository, ref):  # a moment ago
                 continue
@@ -399,7 +399,7 @@ class _PruneRun:
         plan = plan_prune(self._pack_infos(scan), self._limits())
         gone = self._delete_due(scan, plan)
         left = [pack for pack in plan.delete if pack.digest not in gone]
-        self._result.condemned, self._result.condemned_bytes = _total(left)
+        self._result.marked, self._result.marked_bytes = _total(left)
         return gone
 
     def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
@@ -456,8 +456,8 @@ class _PruneRun:
             self._backend, self._repository.sealer, self._options.grace, digests, manifests
         )
         count, size = _total(packs[:done])
-        self._result.condemned += count
-        self._result.condemned_bytes += size
+        self._result.marked += count
+        self._result.marked_bytes += size
 
     def _unreferenced_manifests(self, scan: RepositoryScan) -> list[str]:
         """Return the digests of old manifests that neither a commit nor a trash entry names."""

@@ -26,7 +26,7 @@ def test_a_flipped_bit_is_mended_by_the_next_take(
     found = verify_snapshot(repository, old.ref, threads=1)
     for _ in range(2):
         quarantine_packs(repository, found.problems)
-    assert len(backend.names("trash/")) == 1, "condemned once"
+    assert len(backend.names("trash/")) == 1, "marked once"
 
     take(repository, stream)
     assert sound(repository), "the older ones, too"

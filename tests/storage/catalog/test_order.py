@@ -70,7 +70,7 @@ def test_wrong_clocks_change_nothing(steps: list[tuple[str, timedelta, int]]) ->
         if alive:
             assert repository.find("latest:job") == alive[-1]
     found = apply_retention(load_candidates(repository, alive, pytest.fail), RetentionPolicy(last=3), NOW)
-    assert [verdict.ref for verdict in found if verdict.stays] == alive[-3:]
+    assert [decision.ref for decision in found if decision.stays] == alive[-3:]
 
 
 def test_of_older_versions_the_incarnation_decides_then_the_time() -> None:

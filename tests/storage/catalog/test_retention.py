@@ -22,7 +22,7 @@ def made(*times: datetime, job: str = "job") -> list[RetentionCandidate]:
 
 def kept(candidates: list[RetentionCandidate], policy: RetentionPolicy) -> list[datetime]:
     created = {found.ref: found.created for found in candidates}
-    return [created[verdict.ref] for verdict in apply_retention(candidates, policy, NOW) if verdict.stays]
+    return [created[decision.ref] for decision in apply_retention(candidates, policy, NOW) if decision.stays]
 
 
 @pytest.mark.parametrize(
@@ -66,15 +66,15 @@ def test_the_hour_that_comes_twice() -> None:
 def test_a_newest_with_a_wrong_time_takes_no_other_with_it(wrong: timedelta, policy: RetentionPolicy) -> None:
     times = [MONDAY, MONDAY + timedelta(hours=1), MONDAY + timedelta(hours=2) + wrong]
     found = apply_retention(made(*times), policy, MONDAY + timedelta(hours=2))
-    assert {"0001", "0002"} <= {verdict.ref.snapshot for verdict in found if verdict.stays}
+    assert {"0001", "0002"} <= {decision.ref.snapshot for decision in found if decision.stays}
 
 
 def test_what_stays_whatever_the_rules_say() -> None:
     old, pinned, newest, broken = made(*(MONDAY + timedelta(days=day) for day in range(4)))
     pinned = RetentionCandidate(pinned.ref, pinned.created, pinned=True)
     broken = RetentionCandidate(broken.ref, broken.created, good=False)
-    verdicts = apply_retention([old, pinned, newest, broken], RetentionPolicy(last=1), NOW)
-    assert [(verdict.ref, verdict.reasons) for verdict in verdicts] == [
+    decisions = apply_retention([old, pinned, newest, broken], RetentionPolicy(last=1), NOW)
+    assert [(decision.ref, decision.reasons) for decision in decisions] == [
         (old.ref, ()),
         (pinned.ref, ("pinned",)),
         (newest.ref, ("newest", "last")),
@@ -110,9 +110,9 @@ policies = st.builds(
 @given(candidates, policies)
 def test_whatever_is_asked(found: list[RetentionCandidate], policy: RetentionPolicy) -> None:
     found.sort(key=lambda candidate: candidate.ref.job)
-    verdicts = apply_retention(found, policy, NOW)
-    assert sorted(verdict.ref for verdict in verdicts) == sorted(candidate.ref for candidate in found)
-    stays = {verdict.ref for verdict in verdicts if verdict.stays}
+    decisions = apply_retention(found, policy, NOW)
+    assert sorted(decision.ref for decision in decisions) == sorted(candidate.ref for candidate in found)
+    stays = {decision.ref for decision in decisions if decision.stays}
     for job in "ab":
         own = [candidate for candidate in found if candidate.ref.job == job]
         good = [candidate for candidate in own if candidate.good]
@@ -124,7 +124,7 @@ def test_whatever_is_asked(found: list[RetentionCandidate], policy: RetentionPol
         assert len(stays) == len(found)
     # Asked again, the same rules let nothing more go.
     rest = [candidate for candidate in found if candidate.ref in stays]
-    assert all(verdict.stays for verdict in apply_retention(rest, policy, NOW))
+    assert all(decision.stays for decision in apply_retention(rest, policy, NOW))
 
 
 @given(st.lists(st.integers(0, 10**7), min_size=1, max_size=20), st.sampled_from(["last", "hourly", "daily"]))

@@ -41,7 +41,7 @@ def test_round_trip() -> None:
     assert marked_among([found], [*PACKS, "f" * 64]) == frozenset(PACKS)
 
 
-def test_nothing_is_condemned_by_no_entry() -> None:
+def test_nothing_is_marked_by_no_entry() -> None:
     backend = MemoryBackend()
     mark_for_deletion(backend, OWNER, timedelta(), [], [])
     assert backend.objects == {}

@@ -52,17 +52,17 @@ def test_what_a_deleted_snapshot_had_alone_goes_after_two_runs(
     second = take(repository, {"mem": [(0, random_pages(200, 2))]})
     kept = set(backend.names("packs/")) - {f"packs/{p[:2]}/{p}" for p in _packs(repository, first.indexes[0])}
     clock.sleep(2 * HOUR)
-    assert run_prune(repository).condemned == 0
+    assert run_prune(repository).marked == 0
     repository.delete_snapshot(first.ref)
-    condemned = run_prune(repository)
-    assert (condemned.condemned, condemned.deleted) == (4, 0)
-    assert len(backend.names("packs/")) == 8, "nothing is deleted by the run that condemns"
+    marked = run_prune(repository)
+    assert (marked.marked, marked.deleted) == (4, 0)
+    assert len(backend.names("packs/")) == 8, "nothing is deleted by the run that marks"
     clock.sleep(DAY - 1)
     assert run_prune(repository).deleted == 0
     clock.sleep(1)
     done = run_prune(repository)
-    assert (done.deleted, done.condemned) == (4, 0)
-    assert done.deleted_bytes == condemned.condemned_bytes
+    assert (done.deleted, done.marked) == (4, 0)
+    assert done.deleted_bytes == marked.marked_bytes
     assert set(backend.names("packs/")) == kept
     assert sound(repository)
     assert set(repository.load_index().packs) == set(repository.list_packs()), "the index forgets them, too"
@@ -80,10 +80,10 @@ def test_garbage_that_a_take_may_rely_on_is_told(repository: Repository, clock: 
     assert run_prune(repository).plan.fresh_bytes == 0
     repository.delete_snapshot(gone.ref)
     new = run_prune(repository)
-    assert (new.condemned, new.plan.fresh_bytes) == (0, 200 * 4096)
+    assert (new.marked, new.plan.fresh_bytes) == (0, 200 * 4096)
     clock.sleep(2 * HOUR)
     later = run_prune(repository)
-    assert (later.condemned > 0, later.plan.fresh_bytes) == (True, 0)
+    assert (later.marked > 0, later.plan.fresh_bytes) == (True, 0)
 
 
 def _packs(repository: Repository, index: str) -> list[str]:
@@ -99,10 +99,10 @@ def test_a_dry_run_writes_nothing(repository: Repository, backend: MemoryBackend
     assert told.removed == [commit.ref for commit in commits[:2]]
     clock.now = datetime.now(UTC).timestamp()
     real = run_prune(repository, policy=RetentionPolicy(last=1))
-    assert (real.removed, real.condemned, real.condemned_bytes) == (
+    assert (real.removed, real.marked, real.marked_bytes) == (
         told.removed,
-        told.condemned,
-        told.condemned_bytes,
+        told.marked,
+        told.marked_bytes,
     )
     assert repository.list_snapshots() == [commits[2].ref]
 
@@ -143,7 +143,7 @@ def test_marks_and_pins_go_with_their_snapshot(repository: Repository, backend: 
     assert backend.names("pins/") == [f"pins/job/{refs[2].snapshot}"]
 
 
-def test_a_pack_that_is_mostly_garbage_is_copied_then_condemned(
+def test_a_pack_that_is_mostly_garbage_is_copied_then_marked(
     repository: Repository, backend: MemoryBackend, clock: Clock
 ) -> None:
     big = take(repository, {"mem": [(0, random_pages(200, 1))]})
@@ -230,7 +230,7 @@ def test_a_store_that_keeps_what_it_has(repository: Repository, backend: MemoryB
     repository.delete_snapshot(made[0].ref)
     clock.sleep(2 * HOUR)
     locked = over(repository, FaultyBackend(backend, before=deny))
-    assert run_prune(locked).condemned == 4
+    assert run_prune(locked).marked == 4
     clock.sleep(DAY)
     done = run_prune(locked)
     assert (done.deleted, done.retained) == (0, 4)
@@ -283,7 +283,7 @@ def test_a_damaged_trash_entry_costs_space_and_nothing_else(
     run_prune(repository)
     backend.flip(backend.only("trash/"), 40)
     assert pour(repository, manifest_of(kept))["mem"].pages == pages_of(stream["mem"])
-    assert store(repository, stream).index is not None, "nobody knows what is condemned"
+    assert store(repository, stream).index is not None, "nobody knows what is marked"
     clock.sleep(2 * DAY)
     assert run_prune(repository).deleted == 0
     clock.sleep(DAY)
@@ -301,10 +301,10 @@ def test_a_short_grace_is_for_those_who_are_alone(repository: Repository, backen
     assert backend.names("packs/") == []
 
 
-def test_another_prune_that_condemns_the_other_copy(
+def test_another_prune_that_marks_the_other_copy(
     repository: Repository, backend: MemoryBackend, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Deleting lasts long, and meanwhile somebody condemns the packs because of which it deletes others."""
+    """Deleting lasts long, and meanwhile somebody marks the packs because of which it deletes others."""
     monkeypatch.setattr(
         "cw_snapshot.storage.maintenance.prune._DELETERS", 1
     )  # others may have begun to delete in time
@@ -354,7 +354,7 @@ class Dead(BaseException):
 
 
 def test_dead_before_any_write(repository: Repository, backend: MemoryBackend, clock: Clock) -> None:
-    """A prune that deletes, copies, condemns and merges, killed before each of its writes."""
+    """A prune that deletes, copies, marks and merges, killed before each of its writes."""
     contents = [random_pages(60, 1), random_pages(150, 2), random_pages(150, 2)[: 100 * 4096]]
     takes = [take(repository, {"mem": [(0, content)]}) for content in contents]
     clock.sleep(2 * HOUR)
@@ -387,7 +387,7 @@ def test_dead_before_any_write(repository: Repository, backend: MemoryBackend, c
                 "whatever was left behind is gone"
             )
         else:
-            assert done.deleted and done.copied_bytes and done.condemned
+            assert done.deleted and done.copied_bytes and done.marked
             return
     raise AssertionError("the prune never came to its end")
 

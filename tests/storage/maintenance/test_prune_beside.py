@@ -62,7 +62,7 @@ def commit(repository: Repository, index: ChunkIndex, ref: ManifestRef) -> Commi
 
 
 def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each writer knows a moment ago's index, while packs are condemned, copied and deleted all the time."""
+    """Each writer knows a moment ago's index, while packs are marked, copied and deleted all the time."""
     monkeypatch.setattr(trash, "SHORTEST_GRACE", GRACE)
     monkeypatch.setattr(trash, "trusted_seconds", lambda: TRUSTED_SECONDS)
     Repository.init(open_backend(tmp_path / "repository", create=True), chunker=SMALL_CHUNKS)
@@ -197,7 +197,7 @@ class World:
             assert pour(self.repository, manifest_of(made), threads=1)["mem"].pages == pages_of([(0, data)])
 
 
-# A take that begins when what it needs is condemned; one that began before, and ends too late.
+# A take that begins when what it needs is marked; one that began before, and ends too late.
 @example(["snapshot a", "rm", "day", "prune", "day", "take a", "prune", "commit"])
 @example(["snapshot a", "day", "take a", "rm", "prune", "day", "prune", "commit"])
 @example(["interrupted ab", "day", "take a", "prune", "commit", "day", "prune", "day", "prune"])

@@ -63,7 +63,7 @@ def test_alone_it_frees_all_in_one_run(
     commits = [take(repository, {"mem": [(0, random_pages(200, seed))]}) for seed in range(3)]
     full.delete_snapshot(commits[0].ref)
     done = run_prune(full, **AT_ONCE)
-    assert (done.deleted, done.condemned, done.full) == (4, 0, None)
+    assert (done.deleted, done.marked, done.full) == (4, 0, None)
     assert sound(repository)
     full.delete_snapshot(commits[1].ref)
     full.delete_snapshot(commits[2].ref)
@@ -84,19 +84,19 @@ def test_the_rules_make_room(repository: Repository, full: Repository) -> None:
     assert sound(repository)
 
 
-def condemned_then_full(repository: Repository, clock: Clock) -> Commit:
-    """A snapshot that stays, beside garbage that was condemned just now."""
+def marked_then_full(repository: Repository, clock: Clock) -> Commit:
+    """A snapshot that stays, beside garbage that was marked just now."""
     gone, stays = (take(repository, {"mem": [(0, random_pages(200, seed))]}) for seed in range(2))
     clock.sleep(2 * HOUR)
     repository.delete_snapshot(gone.ref)
-    assert run_prune(repository).condemned == 4
+    assert run_prune(repository).marked == 4
     return stays
 
 
 def test_beside_takes_it_frees_what_is_due_and_nothing_else(
     repository: Repository, backend: MemoryBackend, clock: Clock
 ) -> None:
-    stays = condemned_then_full(repository, clock)
+    stays = marked_then_full(repository, clock)
     full = over(repository, FullBackend(backend, clock))
     clock.sleep(DAY - 1)
     waits = run_prune(full)
@@ -109,7 +109,7 @@ def test_beside_takes_it_frees_what_is_due_and_nothing_else(
 def test_a_time_that_is_not_told_is_that_of_the_newest_object(
     repository: Repository, backend: MemoryBackend, clock: Clock
 ) -> None:
-    condemned_then_full(repository, clock)
+    marked_then_full(repository, clock)
     full = over(repository, FullBackend(backend, None))
     clock.sleep(DAY)
     assert run_prune(full).deleted == 0
@@ -117,7 +117,7 @@ def test_a_time_that_is_not_told_is_that_of_the_newest_object(
     assert run_prune(full).deleted == 4
 
 
-def test_where_nothing_can_be_condemned_it_is_told(
+def test_where_nothing_can_be_marked_it_is_told(
     repository: Repository, full: Repository, clock: Clock
 ) -> None:
     at = datetime(2026, 1, 1, tzinfo=UTC)
@@ -143,7 +143,7 @@ def test_alone_what_is_copied_is_freed_in_the_same_run(
     before = sum(map(len, backend.objects.values()))
     done = run_prune(repository, most_unused=0.0, **AT_ONCE)
     assert done.copied_bytes > 0
-    assert (done.condemned, done.condemned_bytes) == (0, 0)
+    assert (done.marked, done.marked_bytes) == (0, 0)
     assert sum(map(len, backend.objects.values())) < before * 0.7
     assert backend.names("trash/") == []
     assert pour(repository, manifest_of(small))["mem"].pages == pages_of([(0, random_pages(100, 1))])

@@ -1,4 +1,4 @@
-"""Takes that rely on packs which a prune condemns: each has all that it needs, or no commit."""
+"""Takes that rely on packs which a prune marks: each has all that it needs, or no commit."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_running_take_keeps_its_packs(repository: Repository, backend: MemoryB
     with TreeWriter(repository, LocalBroker(index), threads=1, memory=MEMORY, sizes=SMALL_SIZES) as writer:
         writer.add_stream("mem", PieceSource(stream), "mem")
         clock.sleep(20 * HOUR)
-        assert run_prune(repository).condemned == 0
+        assert run_prune(repository).marked == 0
         ref = writer.finish({})
     nodes = [NodeManifest("node", ref.digest, ref.size)]
     commit = commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
@@ -55,7 +55,7 @@ def test_a_running_take_keeps_its_packs(repository: Repository, backend: MemoryB
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_a_take_that_relies_on_what_is_condemned_meanwhile(
+def test_a_take_that_relies_on_what_is_marked_meanwhile(
     repository: Repository, backend: MemoryBackend, clock: Clock, late: bool
 ) -> None:
     stream = {"mem": [(0, random_pages(200, 1))]}
@@ -63,7 +63,7 @@ def test_a_take_that_relies_on_what_is_condemned_meanwhile(
     clock.sleep(2 * HOUR)
     index = repository.load_index()
     repository.delete_snapshot(old.ref)
-    assert run_prune(repository).condemned == 4
+    assert run_prune(repository).marked == 4
     ref = store(repository, stream, broker=LocalBroker(index))
     assert ref.index is None, "all chunks were known"
     clock.sleep(DAY - HOUR / 2 if late else 0)
@@ -100,7 +100,7 @@ def test_a_prune_that_was_not_alone(repository: Repository, known: bool) -> None
     assert repository.list_snapshots() == []
 
 
-def test_the_next_take_does_not_rely_on_what_is_condemned(repository: Repository, clock: Clock) -> None:
+def test_the_next_take_does_not_rely_on_what_is_marked(repository: Repository, clock: Clock) -> None:
     stream = {"mem": [(0, random_pages(60, 1))]}
     old = take(repository, stream)
     clock.sleep(2 * HOUR)

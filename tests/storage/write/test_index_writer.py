@@ -41,19 +41,19 @@ def test_nothing_is_stored_twice(backend: MemoryBackend, clock: Clock, keys: lis
     repository = Repository.open(backend, keys)
     assert len(repository.list_packs()) == 8
     clock.sleep(20 * HOUR)
-    assert run_prune(repository).condemned == 0
+    assert run_prune(repository).marked == 0
     commit = take(repository, STREAMS)
     assert sum(repository.list_packs().values()) < 1.02 * len(DATA)
     for _ in range(2):
         clock.sleep(DAY)
-        assert run_prune(repository).condemned == 0
+        assert run_prune(repository).marked == 0
     assert pour(repository, manifest_of(commit))["mem"].pages == pages_of(STREAMS["mem"])
 
 
-def test_what_is_condemned_is_not_used_and_goes(repository: Repository, clock: Clock) -> None:
+def test_what_is_marked_is_not_used_and_goes(repository: Repository, clock: Clock) -> None:
     interrupted_take(repository, DATA, after=8)
     clock.sleep(DAY)
-    assert run_prune(repository).condemned == 8
+    assert run_prune(repository).marked == 8
     take(repository, STREAMS)
     clock.sleep(DAY)
     assert run_prune(repository).deleted == 8
