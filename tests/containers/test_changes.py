@@ -76,7 +76,7 @@ class Stored:
     def into(self, box: Box, policy: FilePolicy = FilePolicy.REFUSE) -> RestoredChanges:
         changes = RestoredChanges(self.metadata, root_of(box), policy)
         changes.plan()
-        changes.write(self.pour, "tag", [])
+        changes.write(self.restore_pages, "tag", [])
         return changes
 
 

@@ -322,7 +322,7 @@ def installed(folder: Path, patch: pytest.MonkeyPatch) -> Iterator[Path]:
     for name in ("PREPARE", "LOCK"):
         patch.setattr(gpu_take, name, limit)
     for module in (gpu_take, gpu_restore):
-        patch.setattr(module, "gpu_copy", lambda *_: limit)
+        patch.setattr(module, "gpu_copy_limit", lambda *_: limit)
     with fake_gpu.device(Path(f"/dev/nvidia-cw-{os.getpid()}")) as device:
         yield device
 

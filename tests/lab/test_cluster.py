@@ -180,7 +180,7 @@ dist.barrier()
 """
 
 
-@pytest.mark.parametrize("launcher", ["plain", "torchrun"])
+@pytest.mark.parametrize("launcher", [pytest.param("plain", marks=pytest.mark.slow), "torchrun"])
 def test_the_world_inside_a_job(engine: Engine, make_lab: MakeLab, launcher: str) -> None:
     """Two nodes with two ranks each; an interface that the user has chosen stays."""
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(make_lab(nodes=2, nics=2).cluster_file)

@@ -202,8 +202,8 @@ def test_up_and_down_after_a_killed_up(make_lab: MakeLab, milliseconds: int) -> 
 _UP_SLOWLY = """
 import sys
 from cw_snapshot.lab import labs, namespaces
-entering = namespaces.entering
-namespaces.entering = lambda name: ["sh", "-c", 'sleep 0.5; exec "$@"', "sh", *entering(name)]
+entering = namespaces.command_prefix
+namespaces.command_prefix = lambda name: ["sh", "-c", 'sleep 0.5; exec "$@"', "sh", *entering(name)]
 labs.up(sys.argv[1], 2, 1)
 """
 

@@ -134,6 +134,7 @@ def test_one_node(job: Training) -> None:
     job.assert_undisturbed()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_two_nodes_with_split_and_non_blocking_communicators(job: Training) -> None:
     job.program += ("--eager",)
