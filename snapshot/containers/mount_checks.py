@@ -1,24 +1,90 @@
-"""Findings about the volumes that a job's new container lacks."""
+"""Every check of a container's or job's mounts.
+
+- A container that we take from outside, or restore into, needs a root folder and a /proc of its own
+  (:func:`container_mount_problem`), and a new one needs the old one's volumes (:func:`check_volumes`).
+- For a job of the host, criu runs as root in the job's mount namespace, whose mounts decide what root
+  executes. We enter it only if changing it requires root and it shows our own programs
+  (:class:`MountNamespace`).
+
+docs/internals/containers.md says how criu stays outside a container.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
-from pathlib import PurePosixPath
+import fcntl
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path, PurePosixPath
 from typing import Any
 
+from cw_snapshot._system.libc import enter_mount_namespace
+from cw_snapshot.snapshot.containers.namespaces import REQUIRED_PRIVILEGES, Namespace, UserNamespace
+from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.container.areas import innermost
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve
+from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
+from cw_snapshot.snapshot.kernel.procfs import PROC
+from cw_snapshot.snapshot.native import plugin_dir
 from cw_snapshot.snapshot.runtimes.container import Container
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 UNUSED_VOLUME_CODE = "volume-unused"
+_NS_GET_USERNS = 0xB701
+"""ioctl_nsfs(2)."""
+_SYSTEM = (
+    *(f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "sbin", "lib", "lib64")),
+    *(f"/etc/{name}" for name in ("ld.so.cache", "ld.so.preload", "nsswitch.conf", "alternatives", "criu")),
+)
+"""The system's programs and libraries, and the files that say which of them are loaded."""
+
+
+def container_mount_problem(pid: int, description: str) -> tuple[str, str] | None:
+    """Return why a container's mounts rule out a take or restore from outside, and the fix; else None.
+
+    :param description: what to call the container if it has the node's root folder.
+    """
+    if _has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
+        return f"{description}, on the node's root folder", "give it a root folder of its own"
+    if not MountNamespace(pid).is_root_of(pid):
+        return "its root folder is a chroot", "use a runtime that calls pivot_root, and no chroot inside"
+    if not _has_proc(pid):
+        return "it has no /proc of its pid namespace", "mount one (bubblewrap: --proc /proc)"
+    return None
+
+
+def has_container_root(init: int, root: Root) -> bool:
+    """Return whether a restore's cw-init has the root folder that we checked.
+
+    A sandbox's user could change the mounts until cw-init had copied them.
+    """
+    return not _has_nodes_root(init) and (PROC / str(init) / "root").samefile(root)
+
+
+def _has_nodes_root(pid: int) -> bool:
+    """Return whether a process has our root folder, or that of pid 1."""
+    theirs = (PROC / str(pid) / "root").stat()
+    with suppress(PermissionError):
+        return any(os.path.samestat(theirs, root.stat()) for root in (Path("/"), PROC / "1/root"))
+    return False
+
+
+def _has_proc(pid: int) -> bool:
+    """Return whether a process has the /proc of its pid namespace. criu's parasite reads /proc/self there
+    (criu/pie/parasite.c, get_proc_fd).
+    """
+    with suppress(OSError):
+        inside = PROC / f"{pid}/root/proc/{procfs.ns_pid(pid)}/ns/mnt"
+        return inside.samefile(PROC / f"{pid}/ns/mnt")
+    return False
 
 
 def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
-    """The files, folders, FIFOs and sockets that a tree has open, mapped or bound, or works in."""
+    """Return the files, folders, FIFOs and sockets that a tree has open, mapped or bound, or works in."""
     named = (one["path"] for one in (*metadata["files"], *metadata.get("places", ())))
     return sorted({*named, *metadata["directories"]})
 
@@ -26,7 +92,7 @@ def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
 def check_volumes(
     recorded: Mapping[str, Any], held: Collection[str], now: Container, root: Root
 ) -> Iterator[Finding]:
-    """A refusal for each missing volume in which the job holds something, and a warning for each other.
+    """Yield a refusal for each missing volume in which the job holds something, and a warning for each other.
 
     :param then: the metadata's `container`. Older snapshots count some of the runtime's mounts as volumes.
     """
@@ -48,9 +114,120 @@ def check_volumes(
 
 
 def _resolve_mount_point(destination: str, root: Root) -> str:
-    """Runtimes follow the image's links, such as /var/run. The paths of the job's files have none."""
+    """Return a mount point without symbolic links, like the paths of the job's files. Runtimes follow the
+    image's links, such as /var/run.
+    """
     path = PurePosixPath(destination)
     for known in (path, *path.parents):
         with suppress(OSError):
             return str(resolve(str(known), root) / path.relative_to(known))
     return destination
+
+
+def why_untrusted(pid: int) -> str | None:
+    """Return why criu must not run as root in the namespaces of a host's job; None if it may."""
+    try:
+        users, mounts = UserNamespace(pid), MountNamespace(pid)
+        return users.why_untrusted() or mounts.why_untrusted()
+    except PermissionError:
+        return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
+
+
+def untrusted_namespace_finding(pid: int, why: str) -> Finding:
+    """Return the refusal of a job whose namespaces we don't enter."""
+    return Finding(
+        "container",
+        Severity.REFUSAL,
+        "the job runs in a container or sandbox that can't be taken from outside, even with --force",
+        f"pid {pid}: {why}",
+        "start it with `cw-snapshot run` inside the container and take it there; "
+        f"that needs {REQUIRED_PRIVILEGES}",
+    )
+
+
+def check_own_mounts(pid: int) -> Iterator[Finding]:
+    """Yield a refusal if a host's job has a mount namespace that neither we nor its parent have."""
+    parent = procfs.read_stat(pid).ppid
+    others = {procfs.namespace(os.getpid(), "mnt")}
+    with suppress(procfs.ProcessGoneError, PermissionError):  # a parent that we can't read is ignored
+        others.add(procfs.namespace(parent, "mnt"))
+    if procfs.namespace(pid, "mnt") not in others:
+        yield Finding(
+            "own-mounts",
+            Severity.REFUSAL,
+            "the job's root has a mount namespace of its own, whose mounts would be lost",
+            f"pid {pid} ({procfs.read_stat(pid).comm})",
+            "start it with `cw-snapshot run`, without `unshare --mount` or a container around it, or run "
+            "cw-snapshot inside of the container",
+        )
+
+
+class MountNamespace(Namespace):
+    """A mount namespace, which decides what programs and libraries criu's paths lead to."""
+
+    def __init__(self, pid: int) -> None:
+        super().__init__(pid, "mnt")
+
+    def why_untrusted(self) -> str | None:
+        """Return why root must not run programs in it; None if it may. What can't be checked is untrusted."""
+        if self.is_ours:
+            return None
+        try:
+            with ExitStack() as opened:
+                return self._difference(opened)
+        except OSError as error:
+            return f"its mount namespace can't be examined (needs CAP_SYS_ADMIN, CAP_SYS_CHROOT): {error}"
+
+    def is_root_of(self, pid: int) -> bool:
+        """Return whether a process has the namespace's root folder, and so is in no chroot."""
+        with ExitStack() as opened, ThreadPoolExecutor(1) as thread:
+            root, _ = thread.submit(self._open_inside, opened).result()
+            return os.path.samestat(os.fstat(root), (PROC / str(pid) / "root").stat())
+
+    def _difference(self, opened: ExitStack) -> str | None:
+        owner = _close_later(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
+        if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
+            return "its mounts belong to another user namespace"
+        with ThreadPoolExecutor(1) as thread:
+            root, table = thread.submit(self._open_inside, opened).result()
+        with os.fdopen(table, "rb", closefd=False) as file:
+            mounts = parse_mounts(file.read())
+        for path in _paths_to_compare(mounts):
+            if _identity(f".{path}", root) != _identity(path, None):
+                return "it has another root folder" if path == "/" else f"its {path} is not ours"
+        return None
+
+    def _open_inside(self, opened: ExitStack) -> tuple[int, int]:
+        """Open the namespace's root folder and mountinfo. /proc/PID shows only what a chroot leaves of them.
+
+        The calling thread stays in the namespace (setns(2)): it must import nothing, and end afterwards.
+        """
+        thread = _close_later(opened, os.open(PROC / "thread-self", os.O_PATH))
+        enter_mount_namespace(self._fd)
+        root = _close_later(opened, os.open("/", os.O_PATH))
+        return root, _close_later(opened, os.open("mountinfo", os.O_RDONLY, dir_fd=thread))
+
+
+def _close_later(opened: ExitStack, fd: int) -> int:
+    opened.callback(os.close, fd)
+    return fd
+
+
+def _paths_to_compare(mounts: Iterable[Mount]) -> list[str]:
+    """Return what criu may execute or load, the folders that lead there, and the mounts within; parents
+    first.
+    """
+    criu = find_criu()
+    places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}
+    places = {name for place in places for name in (place.absolute(), place.resolve())}
+    within = tuple(f"{place}/" for place in places)
+    paths = {str(path) for place in places for path in (place, *place.parents)}
+    return sorted(paths | {mount.point for mount in mounts if mount.point.startswith(within)})
+
+
+def _identity(path: str, root: int | None) -> tuple[int, int] | None:
+    try:
+        found = os.lstat(path, dir_fd=root)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return found.st_dev, found.st_ino

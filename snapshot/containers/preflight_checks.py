@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.containers import mount_checks, namespaces
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights, symlink_ban
@@ -42,12 +42,8 @@ def hard_refusals(pid: int) -> list[Finding]:
 def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
     if (foreign := namespaces.UserNamespace(pid).why_untrusted()) and (why := _id_mapping_problem(pid)):
         yield f"{foreign}, {why}", _OWN_IDS
-    elif namespaces.has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
-        yield f"{foreign or 'it is a sandbox'}, on the node's root folder", "give it a root folder of its own"
-    elif not namespaces.MountNamespace(pid).is_root_of(pid):
-        yield "its root folder is a chroot", "use a runtime that calls pivot_root, and no chroot inside"
-    elif not _has_proc(pid):
-        yield "it has no /proc of its pid namespace", "mount one (bubblewrap: --proc /proc)"
+    elif problem := mount_checks.container_mount_problem(pid, foreign or "it is a sandbox"):
+        yield problem
     if not symlink_ban.available():
         yield f"kernel {os.uname().release} can't ban symbolic links for a restore", "use Linux 5.14 or later"
 
@@ -66,14 +62,6 @@ def _id_mapping_problem(pid: int) -> str:
         if inner != outer:
             return f"which remaps {kind} {outer} to {'root' if inner == '0' else inner}"
     return "where it has capabilities" if int(procfs.status(pid)["CapPrm"], 16) else ""
-
-
-def _has_proc(pid: int) -> bool:
-    """criu's parasite reads /proc/self in the job (criu/pie/parasite.c, get_proc_fd)."""
-    with suppress(OSError):
-        inside = PROC / f"{pid}/root/proc/{procfs.ns_pid(pid)}/ns/mnt"
-        return inside.samefile(PROC / f"{pid}/ns/mnt")
-    return False
 
 
 def can_trace_us(pid: int) -> bool:

@@ -78,7 +78,9 @@ class Criu:
         return self.version >= GUARDS_SINCE
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
-        """Command line that starts this criu with `args`, and preloads libraries (separated by colons)."""
+        """Return the command line that starts this criu with `args`, and preloads libraries (separated by
+        colons).
+        """
         if self.loader is None:
             prefix = ["env", f"LD_PRELOAD={preload}"] if preload else []
             return [*prefix, str(self.binary), *args]
@@ -93,7 +95,7 @@ class Criu:
         ]
 
     def check(self) -> tuple[bool, str]:
-        """`criu check`: whether the kernel has what this criu needs, and what it printed."""
+        """Run `criu check`. Return whether the kernel has what this criu needs, and what it printed."""
         command = self.command("check")
         # criu wants to write kernel.ns_last_pid. Containers make /proc/sys read-only, but restores run with a
         # /proc of their own (cw-init), so the check gets one too.
@@ -119,8 +121,11 @@ def _version(command: list[str]) -> tuple[int, ...] | None:
 
 
 def find_pycriu(binary: Path) -> Path | None:
-    """The pycriu of a criu. The one under the same prefix comes first, as it is from the same release; then
-    ours, then the system's. Any version of Python will do: only generated messages are used."""
+    """Return the folder of the Python package pycriu for a criu binary.
+
+    The one under the same prefix comes first, as it is from the same release; then ours, then the system's.
+    Any version of Python will do: only generated messages are used.
+    """
 
     def under(*prefixes: Path) -> list[Path]:
         return [folder for prefix in prefixes for folder in sorted(prefix.glob("lib*/python3*/*-packages"))]
@@ -133,7 +138,7 @@ def find_pycriu(binary: Path) -> Path | None:
 
 
 def _on_path() -> Iterator[Criu | str]:
-    """Each criu on PATH, or why it is of no use."""
+    """Yield each criu on PATH, or why it is of no use."""
     seen = set()
     for binary in (Path(folder, "criu") for folder in search_path()):
         if not shutil.which(binary) or (real := binary.resolve()) in seen:
@@ -152,12 +157,12 @@ def _on_path() -> Iterator[Criu | str]:
 
 
 def system_criu() -> Criu | None:
-    """The first criu on PATH that is new enough and whose pycriu is installed."""
+    """Return the first criu on PATH that is new enough and whose pycriu is installed."""
     return next((found for found in _on_path() if isinstance(found, Criu)), None)
 
 
 def bundled_criu(folder: Path) -> Criu | None:
-    """The criu unpacked in `folder`, when it starts and is new enough."""
+    """Return the criu unpacked in `folder`, when it starts and is new enough."""
     loader = loader_in(folder)
     candidate = Criu(
         binary=folder / "usr/sbin/criu",
@@ -174,13 +179,13 @@ def bundled_criu(folder: Path) -> Criu | None:
 
 
 def usable_criu() -> Criu | None:
-    """A bundle that was named or installed wins over the system's criu."""
+    """Return the criu of our bundle if there is one, else the system's, else None."""
     return bundled_criu(bundle_dir()) or system_criu()
 
 
 @cache
 def find_criu() -> Criu:
-    """The criu to use.
+    """Return the criu to use.
 
     :raises CriuMissingError: with what is wrong with each one that was found.
     :raises UnusablePathError: no criu can work with this installation.
@@ -214,6 +219,6 @@ def load_pycriu() -> None:
 
 @cache
 def rpc() -> Any:
-    """criu's RPC messages, rpc.proto."""
+    """Return the module of criu's RPC messages (rpc.proto)."""
     load_pycriu()
     return importlib.import_module("pycriu.rpc_pb2")

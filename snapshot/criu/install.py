@@ -54,7 +54,7 @@ def _is_url(source: str) -> bool:
 
 
 def _shown(source: str) -> str:
-    """Without the query of a URL, which may be a signature."""
+    """Return a path or URL for messages, without a URL's query, which may be a signature."""
     return source.partition("?")[0] if _is_url(source) else source
 
 
@@ -121,7 +121,9 @@ def _unpack(source: str, copy: BinaryIO, folder: Path) -> None:
 
 @contextmanager
 def _workspace(folder: Path) -> Iterator[Path]:
-    """An empty folder beside `folder`, for one command at a time. What is made in it is readable by all."""
+    """Yield an empty folder beside `folder`, for one command at a time. What is made in it is readable by
+    all.
+    """
     work = folder.with_name(f".{folder.name}.new")
     mask = os.umask(0o022)
     try:

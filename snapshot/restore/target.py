@@ -19,7 +19,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot import launch
 from cw_snapshot.snapshot.containers import confinement, mount_checks, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
-from cw_snapshot.snapshot.containers.namespaces import Namespace, has_nodes_root, root_of
+from cw_snapshot.snapshot.containers.namespaces import Namespace, root_of
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
@@ -264,18 +264,12 @@ class ContainerTarget(RestoreTarget):
             # criu opens and creates files as root, by names that the container can change.
             with self._step("banning symbolic links"):
                 symlink_ban.apply(started[0].init, ban=True)
-                self._confirm_root(started[0].init)
+                if not mount_checks.has_container_root(started[0].init, self.root):
+                    raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
         except BaseException:
             started[1].close()  # criu exits, and cw-init with it
             raise
         return started
-
-    def _confirm_root(self, init: int) -> None:
-        """Check that cw-init has the container's root folder: a sandbox's user could change the mounts until
-        cw-init had copied them.
-        """
-        if has_nodes_root(init) or not (procfs.PROC / str(init) / "root").samefile(self.root):
-            raise PlaceholderUnusableError(pid=self._into.pid, why="its root folder has changed")
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
         """Check that criu has entered the container, and move it and cw-init into the container's cgroups.

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.containers import confinement, namespaces, preflight_checks
+from cw_snapshot.snapshot.containers import confinement, preflight_checks
 from cw_snapshot.snapshot.containers import stdio as container_stdio
-from cw_snapshot.snapshot.containers.namespaces import MountNamespace, Namespace, UserNamespace
+from cw_snapshot.snapshot.containers.mount_checks import MountNamespace, untrusted_namespace_finding
+from cw_snapshot.snapshot.containers.namespaces import Namespace, UserNamespace
 from cw_snapshot.snapshot.criu.binary import Criu, rpc
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -144,5 +145,5 @@ def hold_host_namespaces(root: int) -> HeldNamespaces:
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root) from error
     if why := users.why_untrusted() or mounts.why_untrusted():
-        raise PreflightRefusedError([namespaces.untrusted_namespace_finding(root, why)])
+        raise PreflightRefusedError([untrusted_namespace_finding(root, why)])
     return HeldNamespaces(root, (pids, network, mounts, users))

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from cw_snapshot.snapshot.containers import namespaces, preflight_checks
+from cw_snapshot.snapshot.containers import mount_checks, preflight_checks
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
@@ -52,14 +52,14 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
         if contained and (obstacles := preflight_checks.hard_refusals(tree.root.pid)):
             yield from obstacles
             return
-        if not contained and (why := _why_foreign(tree.root)):
-            yield namespaces.untrusted_namespace_finding(tree.root.pid, why)
+        if not contained and (why := mount_checks.why_untrusted(tree.root.pid)):
+            yield mount_checks.untrusted_namespace_finding(tree.root.pid, why)
             return
     if not contained:
         with suppress(*gone):
             yield from _check_init(tree.root)
         with suppress(*gone):
-            yield from _check_mounts(tree.root)
+            yield from mount_checks.check_own_mounts(tree.root.pid)
     with suppress(*gone):
         yield from _check_parent(tree.root)
     with suppress(*gone):
@@ -124,14 +124,6 @@ def _check_seccomp(tree: Tree) -> Iterator[Finding]:
             yield replace(finding, severity=Severity.WARNING, what=what)
 
 
-def _why_foreign(root: TreeProcess) -> str | None:
-    try:
-        users, mounts = namespaces.UserNamespace(root.pid), namespaces.MountNamespace(root.pid)
-        return users.why_untrusted() or mounts.why_untrusted()
-    except PermissionError:
-        return "we may not read its mount namespace (no CAP_SYS_PTRACE, or a security module forbids it)"
-
-
 def _check_init(root: TreeProcess) -> Iterator[Finding]:
     if root.ns_pid == 1:
         yield _refuse(
@@ -139,21 +131,6 @@ def _check_init(root: TreeProcess) -> Iterator[Finding]:
             "the job's root is pid 1 of a pid namespace, which a restore can't recreate",
             _who(root.pid),
             "name a process below it, or start the job with `cw-snapshot run`",
-        )
-
-
-def _check_mounts(root: TreeProcess) -> Iterator[Finding]:
-    parent = procfs.read_stat(root.pid).ppid
-    others = {procfs.namespace(os.getpid(), "mnt")}
-    with suppress(ProcessGoneError, PermissionError):  # a parent that we can't read is ignored
-        others.add(procfs.namespace(parent, "mnt"))
-    if procfs.namespace(root.pid, "mnt") not in others:
-        yield _refuse(
-            "own-mounts",
-            "the job's root has a mount namespace of its own, whose mounts would be lost",
-            _who(root.pid),
-            "start it with `cw-snapshot run`, without `unshare --mount` or a container around it, or run "
-            "cw-snapshot inside of the container",
         )
 
 
