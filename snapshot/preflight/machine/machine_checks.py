@@ -1,6 +1,6 @@
-"""Whether this machine can take and restore snapshots: findings with evidence and fix.
+"""The checks of `doctor`: whether this machine can take and restore snapshots.
 
-Checks that pass are findings too, so that a report shows what was checked.
+A check that passes returns a finding too, so that a report shows what was checked.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def check_native() -> Finding:
 
 
 def check_platform() -> Iterable[Finding]:
-    """The limits of docs/reference/platforms.md that apply here."""
+    """Warn about the limits of docs/reference/platforms.md that apply to this machine."""
     kernel = f"kernel {platform.release()}"
     if rseq.kernel_too_old():
         what = "jobs that use restartable sequences, as glibc 2.35 and newer do by default, can't be taken"
@@ -240,8 +240,10 @@ def check_programs() -> Iterable[Finding]:
 
 
 def check_forced_writes() -> Finding:
-    """Pages are poured through /proc/PID/mem into read-only mappings too; kernels with
-    PROC_MEM_NO_FORCE or proc_mem.force_override refuse that (tried on a page of our own)."""
+    """Check that /proc/PID/mem can write to read-only memory, by trying it on a page of our own.
+
+    A restore writes pages that way. Kernels with PROC_MEM_NO_FORCE or proc_mem.force_override refuse it.
+    """
     page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     address = ctypes.addressof(ctypes.c_char.from_buffer(page))
     LIBC.mprotect(ctypes.c_void_p(address), mmap.PAGESIZE, mmap.PROT_READ)
