@@ -97,6 +97,8 @@ def test_a_job_from_start_to_deletion(engine: Engine, users: Users, home: Path, 
 def test_only_the_owner_sees_a_job(engine: Engine, users: Users) -> None:
     questions = [("take", "job"), ("stop", "job"), ("logs", "job"), ("wait", "latest:job"), ("list",)]
     questions += [("ps", "--all"), ("status",), ("show", "2"), ("restore", "latest:job"), ("rm", "best")]
+    questions.insert(0, ("rm-job", "job"))
+    assert users.run("ps", "--cluster", "nodes.json", "--json").json["code"] == "only-for-root"
     before = [users.run(*words, user="daemon") for words in questions]
     assert {done.code for done in before} == {0, 6}
     engine.job("job", [PYTHON, "-c", COUNTER], "--user", "nobody", cwd=Path("/"))
