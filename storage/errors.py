@@ -344,7 +344,7 @@ class RepositoryExistsError(CwError):
 class SameRepositoryError(CwError):
     """{target} is the repository {source} itself; there is nothing to copy.
 
-    Fix: name another one with `--to`; `cw-snapshot repo init --repo URL` creates it.
+    Fix: name another one with `--to-repo`; `cw-snapshot repo init --repo URL` creates it.
     """
 
     code = "same-repository"
@@ -435,7 +435,7 @@ class MemoryBudgetError(CwError):
 class PrunedMeanwhileError(CwError):
     """The snapshot was not committed: {what}.
 
-    Fix: take again. Give `cw-snapshot repo prune` a `--grace` that is longer than the longest take, and
+    Fix: take again. Give `cw-snapshot repo prune` a `--free-after` that is longer than the longest take, and
     `--alone` only while nothing else uses the repository.
     """
 
@@ -447,7 +447,7 @@ class NoRoomToPruneError(StoreFullError):
     """The store {store} is so full that a prune can't even record which data to delete: {what}.
 
     Fix: `cw-snapshot rm` a snapshot, which may free enough space, and prune again. Otherwise stop everything
-    that uses the repository, and run `cw-snapshot repo prune --alone --grace 0`, which frees before it
+    that uses the repository, and run `cw-snapshot repo prune --alone --free-after 0`, which frees before it
     writes.
     """
 

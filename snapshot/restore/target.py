@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.criu.session import CriuSession
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import Finding, refusal
 from cw_snapshot.snapshot.image_edits import skeleton
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import lsm, rights, symlink_ban
@@ -51,10 +51,6 @@ class PlaceholderUnusableError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
-
-
 def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
     """Return a refusal if a container's job would be restored on the host, or the host's job in a
     container.
@@ -63,7 +59,7 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
         what = "the job ran in a container; here it would have the node's files and no limits"
         fix = "start a container of the same image that only waits, then `restore SNAP --into CONTAINER`"
         return [
-            _refuse(
+            refusal(
                 "container",
                 what,
                 f"{recorded['runtime']} {recorded['name']} {recorded['image']}".strip(),
@@ -72,7 +68,7 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
         ]
     if into is not None and not recorded:
         what = "this snapshot was not taken from outside a container"
-        return [_refuse("container", what, f"pid {into.pid}", "restore it without `--into`")]
+        return [refusal("container", what, f"pid {into.pid}", "restore it without `--into`")]
     return []
 
 
@@ -200,7 +196,7 @@ class ContainerTarget(RestoreTarget):
             and recorded["image_digest"] != now["image_digest"]
         ):
             evidence = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (recorded, now))
-            yield _refuse(
+            yield refusal(
                 "image", "the container has another image", evidence, "start it from the old digest"
             )
         yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)

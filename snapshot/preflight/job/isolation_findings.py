@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.snapshot.containers import mount_checks, preflight_checks
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.kernel import freezer, procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
@@ -33,10 +33,6 @@ _WAIT4, _WAITID = call_number("wait4"), call_number("waitid")
 _WUNTRACED = 2
 """The flag with which a wait also returns for stopped children. waitid's WSTOPPED has the same value."""
 _P_PID = 1
-
-
-def _refuse(code: str, what: str, evidence: str, fix: str) -> Finding:
-    return Finding(code, Severity.REFUSAL, what, evidence, fix)
 
 
 def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
@@ -78,7 +74,7 @@ def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Fin
         name for kind, name in _NAMESPACES.items() if procfs.namespace(member.pid, kind) != root[kind]
     ]
     if differing:
-        yield _refuse(
+        yield refusal(
             "other-namespace",
             f"a process of the job lives in another {' and '.join(differing)} namespace than its root, "
             "which would be lost",
@@ -87,7 +83,7 @@ def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Fin
         )
     folder = os.readlink(PROC / str(member.pid) / "root")
     if folder != "/":
-        yield _refuse(
+        yield refusal(
             "chroot",
             "a process of the job has a root folder of its own",
             f"{_who(member.pid)} root -> {folder}",
@@ -97,7 +93,7 @@ def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Fin
 
 def _check_freezers(tree: Tree) -> Iterator[Finding]:
     for group in freezer.frozen_groups([member.pid for member in tree.living]):
-        yield _refuse(
+        yield refusal(
             FROZEN_CODE,
             "the job's cgroup is frozen, so its tasks can't be stopped, even with `--force`",
             str(group.folder),
@@ -126,7 +122,7 @@ def _check_seccomp(tree: Tree) -> Iterator[Finding]:
 
 def _check_init(root: TreeProcess) -> Iterator[Finding]:
     if root.ns_pid == 1:
-        yield _refuse(
+        yield refusal(
             "namespace-init",
             "the job's root is pid 1 of a pid namespace, which a restore can't recreate",
             _who(root.pid),
@@ -147,7 +143,7 @@ def _check_parent(root: TreeProcess) -> Iterator[Finding]:
         with suppress(OSError):
             call = (PROC / str(parent) / "task" / str(tid) / "syscall").read_text()
             if waits_for_stops(call, numbers):
-                yield _refuse(
+                yield refusal(
                     "watching-parent",
                     "the job's parent waits for it to stop (a shell with job control, for one), and would "
                     "continue without it",
