@@ -35,7 +35,7 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 UNUSED_VOLUME_CODE = "volume-unused"
 _NS_GET_USERNS = 0xB701
-"""ioctl_nsfs(2)."""
+"""The ioctl that opens the user namespace which owns a namespace (ioctl_nsfs(2))."""
 _SYSTEM = (
     *(f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "sbin", "lib", "lib64")),
     *(f"/etc/{name}" for name in ("ld.so.cache", "ld.so.preload", "nsswitch.conf", "alternatives", "criu")),

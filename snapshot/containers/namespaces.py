@@ -22,7 +22,7 @@ REQUIRED_PRIVILEGES = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIM
 """What a container needs for cw-snapshot to work inside."""
 
 _NS_GET_OWNER_UID = 0xB704
-"""ioctl_nsfs(2)."""
+"""The ioctl that returns the uid of a user namespace's creator (ioctl_nsfs(2))."""
 _HOST_PIDS = 0xEFFFFFFC
 """Inode of the initial pid namespace (linux/proc_ns.h, PROC_PID_INIT_INO)."""
 

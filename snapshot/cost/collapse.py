@@ -34,7 +34,7 @@ from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 _PROCESS_MADVISE = 440
-"""The same number on every architecture."""
+"""The number of process_madvise(2), which is the same on every architecture."""
 _MADV_COLLAPSE = 25
 _PAGES = HUGE_BYTES // PAGE_SIZE
 LEAST_PAGES = _PAGES * 3 // 4
@@ -64,7 +64,7 @@ class CollapseCandidate:
 
 @dataclass(slots=True)
 class CollapseResult:
-    """The result of a collapse."""
+    """The result of collapsing a tree's small pages into huge pages."""
 
     candidates: int = 0
     """How many ranges of 2 MiB were worth collapsing."""

@@ -35,7 +35,7 @@ _KERNELS = ("[vdso", "[vvar", "[vsyscall")
 _GONE = (ProcessGoneError, PermissionError)
 
 Identity = tuple[int, int]
-"""Device and inode."""
+"""The device and inode numbers of a file."""
 
 
 @dataclass(slots=True)
@@ -109,7 +109,7 @@ def count_sockets(root: int) -> int:
 
 
 def _cpu_seconds(tree: Tree) -> float:
-    """CPU time of a tree's processes so far."""
+    """Return the CPU time that a tree's processes have used so far."""
     total = 0.0
     for member in tree.living:
         with suppress(ProcessGoneError):

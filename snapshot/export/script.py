@@ -168,7 +168,7 @@ _OPTIONS = (
     "--link-remap",
     "--manage-cgroups=ignore",
 )
-"""As in `criu.options.restore_options`."""
+"""criu's command line options that match `criu.options.restore_options`."""
 
 _PAGE = """\
 # {title}

@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
 _FILE = re.compile(r"uverbs[0-9]{1,5}")
 _NAME = re.compile(rb"[!-~]{1,63}")
-"""IB_DEVICE_NAME_MAX, without the zero."""
+"""A valid device name: at most IB_DEVICE_NAME_MAX bytes, less the final zero."""
 
 
 def _name(file: str, root: Root) -> str:

@@ -15,10 +15,8 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import DumpedTask, ImageDamagedError
 from cw_snapshot.snapshot.files.sink import FileSink
-from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.pages import PreservedRange, ProcessLayout
-from cw_snapshot.snapshot.take_errors import TreeChangedError
 
 _PID_ROOM = 1000
 """Pids that criu, its helpers and the job's next threads may take before they wrap around."""
@@ -126,19 +124,6 @@ def distant_pid(used: Collection[int], pid_max: int) -> int:
     """
     width, before = max((after - before, before) for before, after in pairwise(sorted({1, *used, pid_max})))
     return before + width // 2
-
-
-def stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
-    """Return (pid, tid) of each dumped thread whose process we stopped ourselves.
-
-    :raises TreeChangedError: the dumped tree is another one.
-    """
-    tasks = images.tasks(folder)
-    dumped, stopped = {t.ns_pid for t in tasks}, {m.ns_pid for m in tree.members}
-    if dumped != stopped:
-        raise TreeChangedError(evidence=[f"stopped: {sorted(stopped)}", f"dumped: {sorted(dumped)}"])
-    ours = tree.stopped_by_us
-    return [(t.ns_pid, tid) for t in tasks if t.ns_pid in ours for tid in t.threads]
 
 
 def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:

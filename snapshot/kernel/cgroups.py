@@ -29,7 +29,7 @@ class MemoryGroup:
     """A control group with a memory limit, or the machine."""
 
     place: str
-    """Its folder, or "the machine"."""
+    """The cgroup's folder, or "the machine"."""
     limit: int
     """Bytes: memory.max, or memory.high where that is lower (above it the kernel slows the job down)."""
     usage: int

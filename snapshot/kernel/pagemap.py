@@ -33,7 +33,7 @@ _IS_SWAPPED = 1 << 4
 _IS_PFNZERO = 1 << 5
 _IS_HUGE = 1 << 6
 _IS_GUARD = 1 << 8
-"""Since 6.15. Guard regions are reported as swapped and can't be read."""
+"""The category of guard regions, since Linux 6.15. They are reported as swapped, and can't be read."""
 
 _REGIONS = 32768
 """Regions requested per call, 24 bytes each; the same number as criu uses."""
@@ -42,7 +42,7 @@ _PM_PRESENT = 1 << 63
 _PM_SWAPPED = 1 << 62
 _PM_FILE = 1 << 61
 _PM_GUARD = 1 << 58
-"""Since 6.15, as above."""
+"""The bit of a guard region in the pagemap file, since Linux 6.15."""
 _PM_EXCLUSIVE = 1 << 56
 _PM_FRAME = (1 << 55) - 1
 """Page frame number of a present page; 0 without CAP_SYS_ADMIN."""
@@ -55,7 +55,7 @@ Entries = npt.NDArray[np.uint64]
 """Entries of the pagemap file, one per page."""
 
 Runs = list[tuple[int, int]]
-"""(start address, bytes), ascending."""
+"""Ranges of pages as (start address, bytes), ascending."""
 
 
 def _ioctl(

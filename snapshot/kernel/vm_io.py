@@ -26,7 +26,7 @@ Piece = tuple[int, Buffer]
 """An address, or an offset in a file, and the bytes that go there."""
 
 MOST_PARTS = 1024
-"""IOV_MAX."""
+"""The most pieces that one system call accepts (IOV_MAX)."""
 
 
 _writev = LIBC.process_vm_writev

@@ -23,7 +23,7 @@ class DumpedMapping:
     start: int
     end: int
     access: str
-    """As in /proc/PID/maps, `rw-p`."""
+    """The permissions as /proc/PID/maps shows them, such as `rw-p`."""
     name: str
     """The mapped file, or empty."""
 

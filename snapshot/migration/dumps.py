@@ -22,8 +22,8 @@ from cw_snapshot.snapshot.migration.image_bundle import ImageBundle, read_images
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.translation import real_addresses
+from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.take_errors import ShadowMakerFailedError
 
 
 class _MigrationDump(TreeTake):

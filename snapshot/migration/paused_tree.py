@@ -27,7 +27,7 @@ from cw_snapshot.snapshot.network import lock
 
 _POLL = 0.0005
 _EXIT = timedelta(minutes=2)
-"""Freeing a terabyte takes about a minute."""
+"""How long a killed tree may take to exit. Freeing a terabyte takes about a minute."""
 _CPUCLOCK_SCHED = 2
 """include/linux/posix-timers_types.h"""
 

@@ -380,7 +380,9 @@ class TreeRestore:
         return restored
 
     def dismiss_guard(self) -> None:
-        """After :meth:`detach`, let the tree and its lock survive our death. Raises `GuardTookOverError`."""
+        """Dismiss the guard after :meth:`detach`, so that the tree and its network lock survive our death.
+        Raises `GuardTookOverError` if that is too late.
+        """
         assert self._guard is not None
         self._guard.record_resumed()
         self._guard.raise_if_took_over()

@@ -32,7 +32,7 @@ from cw_snapshot.snapshot.restore.gpu_restore import restore_class
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 _KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
-"""Of criu/images/fdinfo.proto: the descriptors that need no privilege."""
+"""The kinds of descriptors whose restore needs no privilege, as criu/images/fdinfo.proto names them."""
 _REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
 
 

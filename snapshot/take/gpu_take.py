@@ -152,7 +152,7 @@ class GpuTreeTake(TreeTake):
         )
 
     def hold(self) -> None:
-        """Move GPU memory into host memory."""
+        """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._gpu.checkpoint(self._copy)
         if left := self._gpu.find(forks.wait_for_forked_children(self.tree)):
             what = "still has a GPU's device files open; criu can't dump them"

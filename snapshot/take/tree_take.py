@@ -58,9 +58,9 @@ from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job import headroom, kernel_file_findings, orphan_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.take.dump_session import DumpSession
+from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
-from cw_snapshot.snapshot.take_errors import PauseExceededError, ShadowMakerFailedError
 from cw_snapshot.snapshot.tcp.drain import AcceptQueueDrain
 from cw_snapshot.snapshot.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.tuning.capture import TuningCapture
@@ -237,7 +237,7 @@ class TreeTake:
         self._after_freeze()
         session.dump(self._time_left(self._limits.skeleton))
         self.times.mark("dumped")
-        self._threads = skeleton.stopped_threads(self._images, self.tree)
+        self._threads = _stopped_threads(self._images, self.tree)
         self.drain.check(self._images, self.tree.root.pid)
         self._tuning.read_cpus(self.tree)
         self._read_while_stopped()
@@ -449,3 +449,16 @@ def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySou
     sources: dict[str, FileBytes | FileContents | LibrarySource]
     sources = {**{name: FileBytes(path) for name, path in files.items()}, **contents}
     return [TakeStream(name, source, "meta", source.size) for name, source in sources.items()]
+
+
+def _stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
+    """Return (pid, tid) of each dumped thread whose process we stopped ourselves.
+
+    :raises TreeChangedError: the dumped tree is another one.
+    """
+    tasks = images.tasks(folder)
+    dumped, stopped = {t.ns_pid for t in tasks}, {m.ns_pid for m in tree.members}
+    if dumped != stopped:
+        raise TreeChangedError(evidence=[f"stopped: {sorted(stopped)}", f"dumped: {sorted(dumped)}"])
+    ours = tree.stopped_by_us
+    return [(t.ns_pid, tid) for t in tasks if t.ns_pid in ours for tid in t.threads]

@@ -21,7 +21,7 @@ class SecurityLabel:
 
     module: str
     name: str
-    """Empty if the module does not confine it."""
+    """The profile or context; empty if the module does not confine the process."""
 
 
 def label_of(pid: int) -> SecurityLabel | None:

@@ -54,7 +54,7 @@ class JournalRequest(IntEnum):
 
 
 class PluginPhase(IntEnum):
-    """The plugin's progress."""
+    """How far our plugin in criu has come with making the shadows."""
 
     IDLE = 0
     MAKING = 1
@@ -63,7 +63,7 @@ class PluginPhase(IntEnum):
 
 
 class ShadowState(IntEnum):
-    """What has been done to one task."""
+    """The state of one task while its shadow is made."""
 
     PENDING = 0
     DIRTY = 1

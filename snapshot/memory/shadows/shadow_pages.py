@@ -61,7 +61,9 @@ class ShadowPages:
         self._cost_before: dict[int, int] = {}
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
-        """Of each shrinking shadow before it was read: bytes of its own stream, and its resident bytes."""
+        """For each shrinking shadow, the size of its own stream and its resident bytes before
+        reading began.
+        """
         self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
         """The shadows' memory when they were dropped, or before they began to shrink if that is more."""

@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.protocol.wire.remote_errors import from_text, to_te
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.guard import GuardTookOverError, JobHarmedError
-from cw_snapshot.snapshot.take_errors import TreeChangedError
+from cw_snapshot.snapshot.take.errors import TreeChangedError
 
 RACE = from_text(to_text(TreeChangedError()), "n1")
 
