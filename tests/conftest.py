@@ -90,11 +90,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Expand `every_criu`. With `others_slow=True`, all variants but the usual one are slow tests."""
     every = metafunc.definition.get_closest_marker("every_criu")
     if every and _CHOSEN not in metafunc.config.stash:
         wanted = (USUAL.name, *every.args) if every.args else [v.name for v in VARIANTS]
         there = [v for v in VARIANTS if v.name in wanted and criu_variants.there(v)]
         slow = {v for v in there if v.slow and v.name not in every.args}
+        if every.kwargs.get("others_slow"):
+            slow = set(there) - {USUAL}
         marks = {v: [pytest.mark.slow] if v in slow else [] for v in there}
         metafunc.parametrize("criu_variant", [pytest.param(v, id=v.name, marks=marks[v]) for v in there])
 

@@ -198,7 +198,8 @@ def test_the_world_inside_a_job(engine: Engine, make_lab: MakeLab, launcher: str
 
 
 def test_eight_nodes(engine: Engine, make_lab: MakeLab, tmp_path_factory: pytest.TempPathFactory) -> None:
-    cluster = Cluster(engine, make_lab(nodes=8, nics=1), EXCHANGE)
+    program = (*EXCHANGE, "--steps", "400")
+    cluster = Cluster(engine, make_lab(nodes=8, nics=1), program)
     cluster.train(",".join(f"n{n}" for n in range(1, 9)), run=("--nproc-per-node", "1"), world=8)
     report = cluster.take()
     assert len(report["nodes"]) == 8
@@ -206,7 +207,7 @@ def test_eight_nodes(engine: Engine, make_lab: MakeLab, tmp_path_factory: pytest
     cluster.kill()
     cluster.restore("latest:train", ",".join(f"n{n}" for n in (3, 4, 5, 6, 7, 8, 1, 2)))
     cluster.wait_steps(2)
-    assert cluster.finish() == undisturbed_losses(tmp_path_factory.mktemp("undisturbed"), EXCHANGE, ranks=8)
+    assert cluster.finish() == undisturbed_losses(tmp_path_factory.mktemp("undisturbed"), program, ranks=8)
 
 
 def test_resume_or_run_saves_on_notice_and_resumes_elsewhere(cluster: Cluster) -> None:

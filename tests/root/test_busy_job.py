@@ -103,7 +103,10 @@ def test_takes_and_a_restore(busy: Busy) -> None:
     engine.ok("verify", "latest:busy")
 
 
-@pytest.mark.parametrize("victim", ["command", "guard", "keeper", "both", "criu"])
+@pytest.mark.parametrize(
+    "victim",
+    ["command", "both", "criu", *(pytest.param(v, marks=pytest.mark.slow) for v in ("guard", "keeper"))],
+)
 @pytest.mark.parametrize("count", [FEW, pytest.param(MANY, marks=pytest.mark.slow)])
 def test_takes_die_at_random(busy: Busy, before: set[str], victim: str, count: int) -> None:
     engine = busy.engine

@@ -18,7 +18,7 @@ SIZE_MIB = 200
 # A parent with four children and a grandchild. Everybody writes somewhere after the forks, gives
 # pages back, and prints a hash of all that it can see.
 FAMILY = f"""
-import hashlib, mmap, os, sys, time
+import blake3, mmap, os, sys, time
 area = mmap.mmap(-1, {SIZE_MIB} << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 file = open(sys.argv[1], 'rb')
 mapped = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE)
@@ -41,11 +41,11 @@ for number in range(4):
 if name == 'parent':
     area[100 << 20:102 << 20] = b'p' * (2 << 20)
 while True:
-    seen = hashlib.sha256()
+    seen = blake3.blake3()
     for block in range(0, len(area), 1 << 20): seen.update(area[block:block + (1 << 20)])
     seen.update(mapped[:])
     os.write(1, f'{{name}} {{seen.hexdigest()}}\\n'.encode())
-    time.sleep(2)
+    time.sleep(1)
 """
 
 

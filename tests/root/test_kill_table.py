@@ -46,8 +46,8 @@ RESTORE_MOMENTS = (
 )  # fmt: skip
 GUARD_LATEST = 30
 """Seconds: the guard acts after 1.2 s, on a busy machine a little later, and did so after 61 s."""
-RANDOM = 6
-"""Random moments in the usual run; `-m slow` has a hundred of each kind."""
+RANDOM = 100
+"""Random moments of each kind."""
 
 
 def die(engine: Engine, victim: str, moment: str, *words: str) -> subprocess.CompletedProcess[str]:
@@ -174,18 +174,19 @@ def kill_at_random(engine: Engine, before: set[str], moments: list[str]) -> None
         assert_unharmed(engine, "train", before)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("count", [RANDOM, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_training_survives_random_deaths(
-    engine: Engine, undisturbed: dict[int, list[str]], tables_before: set[str], count: int
+    engine: Engine, undisturbed: dict[int, list[str]], tables_before: set[str]
 ) -> None:
+    """The usual run has random deaths in test_busy_job.py."""
     out = engine.folder / "out"
     slow = engine.folder / "slow"
     slow.touch()
     engine.torch_job("train", out, *TRAINING, "--slow-while", str(slow))
     eventually("it trains", lambda: len(losses(out).get(0, [])) > 5)
     for method, longest in (("stop", 250.0), ("injection", 30.0)):
-        moments = [f"{method}:{ms}" for ms in random_moments(method, count, longest)]
+        moments = [f"{method}:{ms}" for ms in random_moments(method, RANDOM, longest)]
         kill_at_random(engine, tables_before, moments)
     slow.unlink()
     ended(engine, "train")

@@ -21,7 +21,7 @@ def slow(engine: Engine) -> Path:
     return path
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu(others_slow=True)
 def test_losses_are_identical_after_kill_and_restore(
     engine: Engine, undisturbed: dict[int, list[str]], slow: Path
 ) -> None:
