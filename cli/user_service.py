@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.cli import main as command_line
+from cw_snapshot.cli.base import result_pickles, user_limits
 from cw_snapshot.cli.base import user_client as packets
-from cw_snapshot.cli.base import user_limits
 from cw_snapshot.cli.base.command import report_error, wants_json
 from cw_snapshot.cli.base.user_rules import OnlyForRootError, UserRequest, check
 from cw_snapshot.coordinator import caller_context
@@ -116,7 +116,7 @@ def _run(
             audit.denied(settings, request.words[0], result)
         if request.wants_result:
             with os.fdopen(results, "wb") as answer:
-                answer.write(user_limits.pickled(result))
+                answer.write(result_pickles.dumps(result))
 
     try:
         if isinstance(asked, Exception):

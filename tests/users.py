@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pwd
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,11 +34,13 @@ def trail(state: Path) -> list[Any]:
 class Users:
     """The agent ends with the engine."""
 
-    def __init__(self, engine: Engine, around: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, engine: Engine, around: tuple[str, ...] = (), command: Sequence[str | Path] = (COMMAND,)
+    ) -> None:
         self.engine, self.socket = engine, engine.folder / "run" / "agent.sock"
         engine.environment |= {"CW_SNAPSHOT_SOCKET": str(self.socket), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
         self.agent = engine.other_process(
-            [*around, COMMAND, "agent", "--user-socket", self.socket],
+            [*around, *command, "agent", "--user-socket", self.socket],
             env=engine.environment | {"ONLY_FOR_THE_AGENT": "1"},
             stdout=subprocess.PIPE,
         )

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import signal
 import socket
 import sys
@@ -15,6 +14,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
+from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base.streams import CommandOutput, nobody_reads, print_json_error
 from cw_snapshot.cli.base.user_rules import UserRequest
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, input_of
@@ -115,7 +115,7 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
             result += data
         elif kind == STATUS:
             if result and (output.wanted or output.as_json):
-                output.result = pickle.loads(result)  # noqa: S301 (root wrote it)
+                output.result = result_pickles.loads(bytes(result), int(data))
             if not output.wanted and isinstance(output.result, CwError):  # refused with its request unread
                 print_json_error(output.result)
             return int(data)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Mapping
 from typing import Any
 
+from cw_snapshot.cli.base import result_pickles
 from cw_snapshot.cli.base import user_client as packets
-from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.shares.connections import SocketLimits
 from cw_snapshot.coordinator.shares.slots import RateLimiter, SlotLimit
-from cw_snapshot.errors import CwError, LimitError
+from cw_snapshot.errors import CwError
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0
@@ -43,21 +42,12 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
     return "status" if command == "ps" else command if command in _KINDS else "other"
 
 
-def pickled(result: object) -> bytes:
-    """Pickle a result for the Python API. A :class:`LimitError` is sent as a :class:`RemoteError`, because
-    clients of earlier releases don't have its class.
-    """
-    if isinstance(result, LimitError):
-        result = RemoteError(error_document(result), "the agent")
-    return pickle.dumps(result)
-
-
 def refusal(error: CwError) -> list[bytes]:
     """Return the packets that refuse a request without reading it. The client prints the result packet if it
     was given --json.
     """
     return [
-        packets.RESULT + pickled(error),
+        packets.RESULT + result_pickles.dumps(error),
         packets.STDERR + f"cw-snapshot: {error}\n".encode(),
         packets.STATUS + b"%d" % error.exit_code,
     ]

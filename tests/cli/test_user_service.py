@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import socket
 import sys
 from contextlib import suppress
@@ -17,7 +16,7 @@ from cw_snapshot.cli import user_service
 from cw_snapshot.cli.base import user_client, user_limits
 from cw_snapshot.cli.base.user_rules import ALLOWED, UserRequest, check
 from cw_snapshot.cli.main import main
-from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 
 @pytest.mark.parametrize(
@@ -121,10 +120,3 @@ def test_a_client_that_stops_reading_is_given_up_and_told(
 )
 def test_which_slots_a_command_uses(line: str, kind: str) -> None:
     assert user_limits.kind_of(line.split()[0], check(main, line.split(), ["al"], nodes=False)) == kind
-
-
-def test_a_released_client_can_read_a_limit() -> None:
-    data = user_limits.pickled(LimitError("things", "1", "2", "wait."))
-    assert b"LimitError" not in data
-    error = pickle.loads(data)  # noqa: S301
-    assert (error.code, error.exit_code, error.fix) == ("limit", ExitCode.REFUSED, "wait.")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,10 +14,10 @@ import cw_snapshot
 from cw_snapshot.lab import agents, labs, namespaces
 from cw_snapshot.snapshot.native import native_dir
 from tests.engine import Engine, eventually
-from tests.release import PROTOCOL_4, RELEASES
-from tests.release.installation import TODAY, Command, Installation, build_release
+from tests.release import PROTOCOL_4
+from tests.release.conftest import built_release
+from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
-from tests.shared import shared
 
 pytestmark = pytest.mark.root
 
@@ -37,24 +36,6 @@ CONNECTED = (
 SWAPPED = ("--nodes", "n2,n1")
 RANKS = ("--nproc-per-node", "1")
 """Makes cw-ranks a part of the job. An upgrade replaces that file."""
-
-
-def built(commit: str, folder: Path) -> Path:
-    if subprocess.run(["git", "-C", Path(__file__).parent, "cat-file", "-e", commit], check=False).returncode:
-        pytest.skip(f"this copy lacks the release {commit}: `git fetch --unshallow` brings it")
-    return build_release(folder, commit)
-
-
-@pytest.fixture(scope="session")
-@shared
-def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return built(RELEASES[0].commit, tmp_path_factory.mktemp("oldest"))
-
-
-@pytest.fixture(scope="session")
-@shared
-def newest(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return built(RELEASES[-1].commit, tmp_path_factory.mktemp("newest"))
 
 
 @pytest.fixture(params=["oldest", pytest.param("newest", marks=pytest.mark.slow)])
@@ -183,7 +164,7 @@ def restart_agent(lab: labs.Lab, name: str) -> set[str]:
 @pytest.mark.lab
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade(engine: Engine, lasting: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
-    installation = Installation(lasting, built(PROTOCOL_4, tmp_path_factory.mktemp("previous")))
+    installation = Installation(lasting, built_release(PROTOCOL_4, tmp_path_factory.mktemp("previous")))
     before, today = Command(installation.python, engine), Command(TODAY, engine)
     before.new_repository()
     move = ("migrate", "job", "--from", "n1", "--to", "n3")

@@ -1,0 +1,110 @@
+"""A command's result on the users' socket, between an agent and a client of different releases.
+
+Releases before 0.2.0 send and expect one pickle, which names modules and classes as they had them. So the
+agent sends two: first one that names only what every release has, then the exact one. An old client stops
+reading after the first.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import re
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import MISSING, fields, is_dataclass
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.errors import SnapshotNotFoundError
+
+_NEWER_FIELDS = {"TakeReport": "retries", "RestoreReport": "start_findings"}
+"""The reports, and the field of each for which an old client's class has no slot."""
+_MOVED = {
+    "TreeReport": ("coordinator.node.operations.take_report", "TreeTakeReport"),
+    "Collapsing": ("coordinator.node.operations.take_report", "CollapseReport"),
+    "Collapse": ("snapshot.cost.collapse", "CollapseResult"),
+    "JobFacts": ("snapshot.cost.predict", "TreeSize"),
+    "Pace": ("snapshot.cost.predict", "Calibration"),
+    "Rates": ("snapshot.cost.predict", "MeasuredRates"),
+    "PluginStats": ("snapshot.memory.shadows.journal", "PluginStats"),
+    "WriteStats": ("storage.write.writer", "WriteStats"),
+}
+"""Where the parts of an old agent's `TakeReport` are now, by their old class names."""
+
+
+def dumps(result: object) -> bytes:
+    """Pickle a result for a client of any release."""
+    first = io.BytesIO()
+    _PortablePickler(first).dump(result)
+    return first.getvalue() + pickle.dumps(result)
+
+
+def loads(data: bytes, status: int) -> object:
+    """Unpickle a result from an agent of any release. Only for data that root wrote.
+
+    :param status: the command's exit status.
+    """
+    stream = io.BytesIO(data)
+    result = _PortableUnpickler(stream).load()
+    with suppress(EOFError, ImportError, AttributeError):  # the agent is older or newer than we are
+        result = pickle.load(stream)  # noqa: S301
+    if isinstance(result, CwError):
+        result.exit_code = ExitCode(status)
+        result.code = vars(result).get("_code", result.code)
+    _fill_defaults(result)
+    return result
+
+
+class _PortablePickler(pickle.Pickler):
+    """Names only classes that every release has at the same place."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, CwError) and type(obj) is not SnapshotNotFoundError:
+            create, arguments, state = _as_relayed(obj)
+            state["_code"] = state.pop("code")  # a property in old releases
+            return create, arguments, state
+        if type(obj).__name__ in _NEWER_FIELDS:
+            state = {field.name: getattr(obj, field.name) for field in fields(obj)}
+            del state[_NEWER_FIELDS[type(obj).__name__]]
+            if local := state.get("local"):
+                state["local"] = SimpleNamespace(
+                    findings=local.findings, to_json=partial(deepcopy, local.to_json())
+                )
+            return object.__new__, (type(obj),), (None, state)
+        return NotImplemented
+
+
+class _PortableUnpickler(pickle.Unpickler):
+    """Finds the classes that an old agent names."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            return super().find_class(module, name)
+        except (ImportError, AttributeError):
+            if name in _MOVED:
+                return super().find_class(f"cw_snapshot.{_MOVED[name][0]}", _MOVED[name][1])
+            if not name.endswith("Error"):
+                raise
+        # Old releases made an error's code from its class name.
+        code = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name.removesuffix("Error")).lower()
+        return type(name, (CwError,), {"code": code, "__reduce__": _as_relayed})
+
+
+def _as_relayed(error: CwError) -> Any:
+    """Reduce an error to a `RemoteError` with the same fields, for a reader that lacks its class."""
+    relayed = RemoteError(error_document(error), "the agent")
+    relayed.message = error.message
+    return relayed.__reduce__()
+
+
+def _fill_defaults(value: Any) -> None:
+    """Give a dataclass, and those in it, the fields that the sender's release did not have."""
+    for field in fields(value) if is_dataclass(value) else ():
+        if not hasattr(value, field.name):
+            default = field.default if field.default_factory is MISSING else field.default_factory()
+            object.__setattr__(value, field.name, default)
+        _fill_defaults(getattr(value, field.name))

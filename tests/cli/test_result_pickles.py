@@ -1,0 +1,40 @@
+"""What a released client reads of a result, and what we read. tests/release has the real releases."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from typing import Any
+
+from cw_snapshot.cli.base import result_pickles
+from cw_snapshot.coordinator.lead.reports import RestoreReport, TakeReport
+from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
+from cw_snapshot.errors import ExitCode, LimitError
+
+
+class ReleasedClient(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        unmoved = ("coordinator.lead.reports", "coordinator.protocol.wire.remote_errors", "snapshot.findings")
+        ours = module.removeprefix("cw_snapshot.")
+        assert ours == module or ours in unmoved or name in ("_bare", "ExitCode"), name
+        return super().find_class(module, name)
+
+
+def test_a_released_client_can_read_any_error() -> None:
+    sent = LimitError("things", "1", "2", "wait.")
+    data = result_pickles.dumps(sent)
+    error = ReleasedClient(io.BytesIO(data)).load()
+    assert (error._code, error.exit_code, str(error)) == ("limit", ExitCode.REFUSED, str(sent))
+    assert type(result_pickles.loads(data, ExitCode.REFUSED)) is LimitError
+
+
+def test_a_released_client_can_read_the_reports() -> None:
+    take = TakeReport("job", retries=[{}], local=TreeTakeReport("job", processes=3))
+    for sent, unknown in (
+        (take, "retries"),
+        (RestoreReport("job", "id", in_cluster=False), "start_findings"),
+    ):
+        data = result_pickles.dumps(sent)
+        assert not hasattr(ReleasedClient(io.BytesIO(data)).load(), unknown)
+        assert result_pickles.loads(data, 0) == sent
+    assert ReleasedClient(io.BytesIO(result_pickles.dumps(take))).load().local.to_json()["processes"] == 3
