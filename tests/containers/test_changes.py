@@ -137,7 +137,7 @@ def test_limits_and_losses_are_named_beforehand(podman: Podman, monkeypatch: pyt
     assert loss.evidence == "/opt/m/1: it loses its setuid or setgid bit"
     take(box).into(new := start(podman)).end(running=True)
     assert stat_path("/opt/m/1", root_of(new)).st_mode == 0o100755
-    for limit, value, where in (("MOST_ENTRIES", 80, "/opt/m"), ("MOST_BYTES", 2 << 20, "/big")):
+    for limit, value, where in (("MAX_ENTRIES", 80, "/opt/m"), ("MAX_BYTES", 2 << 20, "/big")):
         with monkeypatch.context() as patch:
             patch.setattr(changes_take, limit, value)
             (refusal,) = refusals(TakenChanges(root_of(box)).preflight())
