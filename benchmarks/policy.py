@@ -48,10 +48,10 @@ class Waiting(TaskExecutor):
         self.takes = 0
 
     async def execute(
-        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         await asyncio.sleep(5)
-        story.record_take("20260101T000000Z-00000000", time.time(), 0.1, 5.0)
+        stats.record_take("20260101T000000Z-00000000", time.time(), 0.1, 5.0)
         self.takes += 1
         return RunOutcome.GOOD
 
@@ -81,27 +81,32 @@ def make_jobs(state: Path, process: int) -> None:
 async def measure(state: Path, seconds: float) -> tuple[float, int]:
     """Share of a core that the runner uses, when it has found its jobs; and the takes meanwhile."""
     settings = Settings(state)
-    metrics, work, told, ends = PolicyMetrics(state / "x.prom"), Waiting(), list[str](), AllocationEndTimes()
+    metrics, executor, told, ends = (
+        PolicyMetrics(state / "x.prom"),
+        Waiting(),
+        list[str](),
+        AllocationEndTimes(),
+    )
     file = state / "policy.yaml"
     file.write_text(POLICY)
-    around = RunnerDeps(
+    deps = RunnerDeps(
         find_jobs=partial(running_jobs, settings, ends=ends),
-        work=lambda _: work,
-        memory=StateStore(state, procfs.boot_id()),
-        tell=told.append,
+        executor=lambda _: executor,
+        state_store=StateStore(state, procfs.boot_id()),
+        log=told.append,
         metrics=metrics.update,
     )
-    runner = PolicyRunner(file, around)
+    runner = PolicyRunner(file, deps)
     running = asyncio.create_task(runner.run())
     while len(told) < JOBS:
         await asyncio.sleep(0.1)
     await asyncio.sleep(5)  # until as many takes end as begin
-    takes, used, begun = work.takes, time.process_time(), time.monotonic()
+    takes, used, begun = executor.takes, time.process_time(), time.monotonic()
     await asyncio.sleep(seconds)
     share = (time.process_time() - used) / (time.monotonic() - begun)
     runner.shut_down()
     await running
-    return share, work.takes - takes
+    return share, executor.takes - takes
 
 
 def main() -> int:

@@ -75,7 +75,7 @@ def run_command(
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note)
     healer, ends, takes = Healer(settings, shared), AllocationEndTimes(), RecoverableTakes(settings.state_dir)
-    numbers = PolicyMetrics(metrics_file, shared.cases.values(), takes.newest)
+    numbers = PolicyMetrics(metrics_file, shared.supervisors.values(), takes.newest)
     server: PageServer | None = None
 
     def work_for(document: PolicyDocument) -> CommandTaskExecutor:
@@ -86,19 +86,19 @@ def run_command(
         healer.set_policy(document, work)
         return work
 
-    around = RunnerDeps(
+    deps = RunnerDeps(
         find_jobs=partial(
             running_jobs, settings, ends=ends, pods=PodTracker(), takes=takes, over=shared.over
         ),
-        work=work_for,
-        memory=StateStore(settings.state_dir, boot_id()),
-        tell=note,
+        executor=work_for,
+        state_store=StateStore(settings.state_dir, boot_id()),
+        log=note,
         metrics=numbers.update,
         healer=healer,
     )
 
     async def work() -> None:
-        await PolicyRunner(file, around).run()
+        await PolicyRunner(file, deps).run()
 
     with runner_lock(settings.state_dir), ExitStack() as stack:
         recover_dead_operations()  # the last runner's takes and guards may have been killed with it

@@ -1,4 +1,4 @@
-"""Resource limits: this command raises its own, and its jobs get the caller's."""
+"""Resource limits (setrlimit(2)): this command raises its own, while the jobs it starts keep the caller's."""
 
 from __future__ import annotations
 
@@ -17,10 +17,14 @@ _callers_soft: int | None = None
 _callers_core: int | None = None
 """The caller's soft core dump limit, saved when we lower it."""
 _NO_CORE = 1
-"""Bytes. Unlike 0, this also stops dumps that core_pattern pipes to a program (fs/coredump.c)."""
+"""A core limit of 1 byte. Unlike 0, it also stops dumps that core_pattern pipes to a program
+(fs/coredump.c).
+"""
 _PR_SET_DUMPABLE = 4
 _STARTING = threading.Lock()
-"""Limits belong to the process, and an agent starts jobs from several threads."""
+"""Serialises job starts: limits belong to the whole process, and an agent starts jobs from several
+threads.
+"""
 
 
 class LimitsTooLowError(CwError):
@@ -57,13 +61,15 @@ def forbid_core_dumps() -> None:
 
 @contextmanager
 def callers_limits() -> Iterator[None]:
-    """Processes started in this context get the caller's soft limits."""
+    """Restore the caller's soft limits within this context, so that processes started in it inherit them."""
     with _STARTING, _soft_limit(resource.RLIMIT_NOFILE, _callers_soft), callers_core_limit():
         yield
 
 
 def callers_core_limit() -> AbstractContextManager[None]:
-    """Processes started in this context get the caller's core dump limit. We still dump no core."""
+    """Restore the caller's core dump limit within this context, for child processes. We still dump
+    no core.
+    """
     return _soft_limit(resource.RLIMIT_CORE, _callers_core)
 
 
@@ -81,7 +87,10 @@ def _soft_limit(kind: int, value: int | None) -> Iterator[None]:
 
 
 def refuse_low_limits() -> None:
-    """:raises LimitsTooLowError: a take or restore might fail partway through."""
+    """Check that our limits on open files and file size suffice for a take or restore.
+
+    :raises LimitsTooLowError: a take or restore might fail partway through.
+    """
     low = []
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < _MIN_DESCRIPTORS:

@@ -32,7 +32,7 @@ _MAX_THREADS = 1024
 _MAX_COUNT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
-"""Also accepts YAML's number forms: 1_800, 1.8e+3."""
+"""Matches a decimal number, also in YAML's forms 1_800 and 1.8e+3."""
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
 LEAST_PAUSE_LIMIT = timedelta(seconds=5)
 _UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -53,7 +53,7 @@ class SettingsError(CwError):
 
 
 def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
-    """`500ms`, `5s`, `2m`, `1h`, `1d` or a plain number of seconds.
+    """Parse a duration: `500ms`, `5s`, `2m`, `1h`, `1d` or a plain number of seconds.
 
     :raises ValueError: for anything else, and for more than `longest`.
     """
@@ -88,8 +88,10 @@ def _in_one_unit(seconds: float) -> str:
 
 
 def parse_age(text: Any) -> timedelta:
-    """The duration of `keep_within`: `36h`, `7d`. Rejects `m`: these rules follow restic, where it means
-    months, and reading it as minutes would delete snapshots that should stay.
+    """Parse an age, as for `keep_within`: `36h`, `7d`.
+
+    The unit `m` is rejected: these rules follow restic, where it means months, and reading it as minutes
+    would delete snapshots that should stay.
 
     :raises ValueError: as `parse_duration`, and for minutes.
     """
@@ -99,7 +101,7 @@ def parse_age(text: Any) -> timedelta:
 
 
 def parse_size(text: Any) -> int:
-    """`512M`, `2GiB` or a plain number of bytes; powers of 1024.
+    """Parse a size: `512M`, `2GiB` or a plain number of bytes. Units are powers of 1024.
 
     :raises ValueError: for anything else.
     """
@@ -152,7 +154,7 @@ def _parse_owners(given: Any) -> tuple[str, ...]:
 
 
 def parse_variables(given: Any) -> tuple[str, ...]:
-    """Names of variables, in which `*` stands for anything: a list, or a comma-separated string.
+    """Parse a list or comma-separated string of environment variable names, in which `*` is a wildcard.
 
     :raises ValueError: for anything else. The message leaves out what may be a secret value.
     """
@@ -166,10 +168,10 @@ def parse_variables(given: Any) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Everything that can be set."""
+    """All settings of cw-snapshot. docs/settings.md describes them for users."""
 
     state_dir: Path = Path("/var/lib/cw-snapshot")
-    """Jobs, operations and logs; 0700."""
+    """The folder for the records of jobs and operations, and for logs; mode 0700."""
     repository: str | None = None
     """Where snapshots are stored: a path, or an s3:// URL."""
     passphrase_file: Path | None = None
@@ -177,70 +179,77 @@ class Settings:
     key_file: Path | None = None
     """Key file of an encrypted repository."""
     cluster: Path | None = None
-    """File that names the nodes and our certificate."""
+    """The cluster file, which lists the nodes and names our TLS certificate."""
     max_pause: timedelta | None = None
-    """A take aborts if its predicted or actual pause is longer; the job continues. None for a limit that
-    grows with the job's sockets, which the lead sets for each operation."""
+    """A take aborts if its predicted or actual pause is longer; the job continues. With None, the coordinator
+    sets a limit for each operation that grows with the job's number of sockets.
+    """
     carry_size: int = 32 << 20
-    """Bytes of a tree's written files above 1 MiB that a take copies in the pause."""
+    """How many bytes a take copies during the pause from the files above 1 MiB that a tree writes."""
     nccl_timeout: timedelta = timedelta(seconds=60)
-    """For one try of a cut, for destroying NCCL's communicators, and for recreating them."""
+    """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
+    recreating them.
+    """
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
     limit_memory: int | None = None
     """A take's buffer limit in bytes; None for a quarter of the available memory."""
     compression: Compression = Compression.AUTO
-    """How hard a take tries to store less."""
+    """How much CPU time a take spends on compression."""
     library_copies: int = BUDGET
-    """Bytes of mapped libraries that a snapshot has copies of, on each node."""
+    """How many bytes of mapped shared libraries a snapshot stores for each node."""
     cache_size: int = 0
-    """Bytes that an agent may keep of the newest snapshots; 0 for no cache."""
+    """How many bytes of the newest snapshots an agent may cache; 0 turns the cache off."""
     cache_dir: Path | None = None
-    """Where; None for the state directory."""
+    """The folder of the agent's cache; None for the state directory."""
     trust: bool = False
     """A restore grants whatever uids, capabilities and modes a snapshot asks for."""
     trusted_owners: tuple[str, ...] = ()
-    """Their containers are taken and restored although they could become root on this node."""
+    """Owners whose containers are taken and restored although they could become root on this node."""
     strict_start: bool = False
-    """A start or restore with findings is refused, rather than warned of."""
+    """Refuse a start or restore that has preflight findings, instead of printing warnings."""
     keep_operations: int = 1000
     """How many of the newest operation records to keep."""
     keep_operations_for: timedelta = timedelta(days=180)
     """Older records of operations are deleted."""
     keep_ended_jobs_for: timedelta | None = None
-    """An agent or policy runner removes jobs that ended earlier, with their logs; None for never."""
+    """An agent or policy runner removes jobs that ended longer ago than this, with their logs; None for
+    never.
+    """
     criu_log_level: int = LOG_LEVEL
-    """0 to 4; 4 logs every step and makes pauses longer."""
+    """criu's log level, 0 to 4. Level 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
-    """Names or patterns of variables that jobs inherit although they may open the store."""
+    """Names or patterns of variables that jobs inherit although they may hold the store's credentials."""
     socket: Path = USER_SOCKET
     """Where the commands of ordinary users find the agent."""
     user_nodes: bool = False
-    """Ordinary users may restore their jobs on any nodes of the cluster, past any scheduler."""
+    """Ordinary users may restore their jobs on any nodes of the cluster, bypassing the scheduler."""
     user_jobs: int = 1000
     """How many jobs an ordinary user may have running on this node."""
     user_requests: int = 1200
     """How many commands an ordinary user may send in a minute."""
     ask_slurm: bool = True
-    """Spares and node states of a job in an allocation come from Slurm."""
+    """Ask Slurm for spare nodes and node states when a job runs in a Slurm allocation."""
     spare_timeout: timedelta = timedelta(minutes=3)
     """How long a request for spares may wait in the scheduler's queue."""
     audit_file: Path | None = None
-    """Gets the audit trail; None for audit.jsonl in the state directory."""
+    """The file that receives the audit trail; None for audit.jsonl in the state directory."""
     audit_socket: str = ""
-    """syslog's socket, which gets it too; empty for none. :func:`load_settings` defaults to /dev/log."""
+    """The syslog socket that also receives the audit trail; empty for none. :func:`load_settings` defaults to
+    /dev/log.
+    """
 
     @property
     def pause_limit(self) -> timedelta:
-        """`max_pause`, or the default for a job with few sockets."""
+        """Return `max_pause`, or if that is unset, the default for a job with few sockets."""
         return self.max_pause or LEAST_PAUSE_LIMIT
 
     def trusts(self, container: Container | None) -> bool:
-        """Whether `trusted_owners` names its owner."""
+        """Return whether the container's owner is listed in `trusted_owners`."""
         return container is not None and container.owner in self.trusted_owners
 
     def to_json(self) -> dict[str, Any]:
-        """The settings as stored in records. The repository's URL may hold a password."""
+        """Return the settings as stored in records. The repository's URL may hold a password."""
         return {
             "state_dir": str(self.state_dir),
             "repository": self.repository,
@@ -252,8 +261,8 @@ class Settings:
         }
 
     def to_environment(self) -> dict[str, str]:
-        """Variables that pass these settings to a child command."""
-        told = {}
+        """Return the environment variables that pass these settings to a child command."""
+        variables = {}
         for known in fields(self):
             value = getattr(self, known.name)
             if isinstance(value, timedelta):
@@ -261,12 +270,12 @@ class Settings:
             if isinstance(value, tuple):
                 value = ",".join(value)
             if value is not None:
-                told[_PREFIX + known.name.upper()] = str(value)
-        return told
+                variables[_PREFIX + known.name.upper()] = str(value)
+        return variables
 
 
 def _absolute(text: Any) -> Path:
-    """A path that means the same for later commands in other folders."""
+    """Make a path absolute, so that it stays valid for later commands in other working directories."""
     try:
         return given_path(text).absolute()
     except FileNotFoundError as error:
@@ -274,7 +283,7 @@ def _absolute(text: Any) -> Path:
 
 
 def _optional_path(text: Any) -> Path | None:
-    """An empty string clears a value from a lower-priority source."""
+    """Parse a path. An empty string gives None, which clears a value from a source of lower priority."""
     return _absolute(text) if str(text) else None
 
 
@@ -333,7 +342,10 @@ def load_settings(
 
 
 def with_container_strictness(settings: Settings, environment: Mapping[str, str]) -> Settings:
-    """The settings with `strict_start` on, if a container's variables ask; they can't turn it off."""
+    """Return the settings with `strict_start` turned on if a container's environment asks for that.
+
+    A container can't turn it off.
+    """
     variable = f"{_PREFIX}STRICT_START"
     asked = _parse_all({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
     return replace(settings, strict_start=settings.strict_start or asked)
@@ -351,7 +363,7 @@ def _flag(name: str) -> str:
 
 
 def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
-    """The settings of a file, each with its value and location."""
+    """Return the settings of a file, each with its value and location."""
     try:
         check_file(path)
         text = SETTINGS.read(path).decode()
@@ -367,11 +379,11 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     try:
         root, values = read_yaml(text)
     except YamlError as error:
-        told = [
+        evidence = [
             ": ".join(map(str, [f"{path}:{line}" if line else path, *place, what]))
             for line, place, what in error.mistakes
         ]
-        raise SettingsError(evidence=told) from error
+        raise SettingsError(evidence=evidence) from error
     if values is None:
         return {}
     if not isinstance(values, dict):

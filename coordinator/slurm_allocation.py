@@ -21,7 +21,7 @@ _LABELS = {
 }
 """Labels that a job in an allocation gets automatically, besides its number."""
 LONGEST_VALUE = 256
-"""Characters of a partition's, account's or user's name."""
+"""The maximum length of a partition's, account's or user's name."""
 _NAME, _NUMBER = f".{{1,{LONGEST_VALUE}}}", "[0-9]{1,10}"
 _PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_JOB_ID": f"{_NUMBER}(_{_NUMBER})?",

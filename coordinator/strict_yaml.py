@@ -26,16 +26,17 @@ _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
 class _StrictLoader(yaml.SafeLoader):
-    """Resolves plain scalars only to None and merge keys, and stops at the limits.
+    """A YAML loader that leaves plain scalars as strings, except null and merge keys, and enforces the size
+    limits.
 
-    An alias counts as what it stands for: ten lines of them can stand for a billion values.
+    An alias counts as the values that it expands to: ten lines of aliases can expand to a billion.
     """
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self._values = self._depth = self._reached = 0
         self._sizes: dict[int, tuple[int, int]] = {}
-        """The values and levels of each complete node, by its id."""
+        """The number of values and the depth of each complete node, by its `id()`."""
 
     def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         event: yaml.Event = self.peek_event()  # type: ignore[no-untyped-call]

@@ -20,7 +20,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
 _MAX_SYMLINKS = 40
-"""As the kernel's MAXSYMLINKS."""
+"""How many symbolic links a path may pass through, as with the kernel's MAXSYMLINKS."""
 
 
 class UntrustedPathError(CwError):

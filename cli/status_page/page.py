@@ -194,7 +194,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
 def _job(verdict: Risk, now: float, window: int) -> Html:
     job, newest, events = verdict.job, verdict.job.newest, _events(verdict.job)
     nodes = _count(len(job.nodes), "node") if job.nodes else ""
-    about = " · ".join(filter(None, (job.state, nodes, job.story.policy and f"policy {job.story.policy}")))
+    about = " · ".join(filter(None, (job.state, nodes, job.stats.policy and f"policy {job.stats.policy}")))
     loss, age = ("unknown" if job.may_run else "-", ""), ("unknown" if job.snapshots is None else "none", "")
     if verdict.loss is not None:
         loss = _span(verdict.loss), _cost(verdict.node_seconds) if len(job.nodes) > 1 else ""
@@ -235,16 +235,16 @@ def _timeline(events: Sequence[TimelineEvent], loss: float | None, now: float, w
 
 
 def _facts(job: JobOverview, now: float) -> Iterator[Html]:
-    story = job.story
+    stats = job.stats
     facts = {
-        **{f"Last {task}": why for task, why in story.failing.items()},
+        **{f"Last {task}": why for task, why in stats.failing.items()},
         **{f"Finding {number}": str(finding) for number, finding in enumerate(job.findings, 1)},
         "Command": job.command,
         "Labels": job.labels,
         "Nodes": ", ".join(job.nodes),
         "Started": f"{_utc(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
-        "Verified": f"{_span(now - story.verified_at)} ago" if story.verified_at else "",
-        "Drilled": f"{_span(now - story.drilled_at)} ago" if story.drilled_at else "",
+        "Verified": f"{_span(now - stats.verified_at)} ago" if stats.verified_at else "",
+        "Drilled": f"{_span(now - stats.drilled_at)} ago" if stats.drilled_at else "",
     }
     for name, value in facts.items():
         if value:

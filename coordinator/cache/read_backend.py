@@ -33,7 +33,7 @@ class CacheLocations:
     objects: dict[str, tuple[int, list[str]]]
     """By object name: its size in bytes, and the nodes that cache it."""
     small: dict[str, str] = field(default_factory=dict, repr=False)
-    """Config, keys and commits by name, in base64."""
+    """The repository's config, keys and commits themselves, by object name, in base64."""
     whole: bool = False
     """Whether these are all the objects that the reader needs, so that listings need not ask the store."""
 

@@ -1,4 +1,4 @@
-"""Storing a tree in the node's cache first, while the upload follows at the store's pace."""
+"""The backend of a take that writes a tree to the node's cache first, and uploads it in the background."""
 
 from __future__ import annotations
 

@@ -32,7 +32,9 @@ def enter_empty_network() -> None:
 
 
 class HostNetworkBackend(Backend):
-    """Delegates to another backend, in threads that start immediately.
+    """A backend that calls another one from threads in the host's network namespace.
+
+    The threads start in the constructor, so create it before :func:`enter_empty_network`.
 
     :param threads: maximum concurrent calls; further calls wait.
     """

@@ -62,14 +62,14 @@ class NotIsolatedError(CwError):
 
 
 class MountProtection(Enum):
-    """How a place is protected."""
+    """How a path is protected from the drill's writes."""
 
     OVERLAY = "overlay"
     READ_ONLY = "read-only"
 
 
 def paths_to_protect(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]:
-    """What has to be protected, parents first; pure.
+    """Return the mount points and top-level folders that must be protected, parents first. Pure.
 
     :param roots: the folders in `/`: an overlay over `/` itself would not be seen.
     """
@@ -84,8 +84,8 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
 
     :param memory: an empty folder that gets the tmpfs with what is written.
     :param shared: folders that are left as they are: what is written there stays.
-    :returns: how each place is protected.
-    :raises NotIsolatedError: one can't be.
+    :returns: how each path is protected.
+    :raises NotIsolatedError: a path can't be protected.
     """
     roots = [entry.path for entry in os.scandir("/") if entry.is_dir(follow_symlinks=False)]
     found = paths_to_protect(visible_to(os.getpid()).values(), roots)
@@ -93,7 +93,7 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
     with ExitStack() as stack:
 
         def opened(path: str | Path) -> str:
-            """A name for what is there now, whatever is mounted over it."""
+            """Return a /proc path that keeps referring to `path`, whatever is mounted over it later."""
             fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
             stack.callback(os.close, fd)
             return f"/proc/self/fd/{fd}"
@@ -147,7 +147,7 @@ def _mount(source: str | None, target: str, kind: str | None, flags: int, option
 def set_up_loopback(addresses: Iterable[str]) -> None:
     """Bring up the loopback interface of an empty network namespace, with the addresses that a job had.
 
-    :raises NotIsolatedError: that did not work.
+    :raises NotIsolatedError: `ip` failed.
     """
     lines = ["link set lo up"]
     lines += [

@@ -55,18 +55,18 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 _MIB = 1 << 20
 _SHARE = 0.8
-"""A share of the available memory: the original job may still run and grow."""
+"""The share of the available memory that a drill may use. The original job may still run and grow."""
 _STORE_THREADS = 4
 """Threads in addition to those that read pages."""
 _KEPT = timedelta(days=7)
-"""Logs of a drill that failed."""
+"""How long the logs of a failed drill are kept."""
 _NON_ROUTABLE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
 """Prefixes of addresses that every namespace has, or none has."""
 
 
 class NoRoomForDrillError(CwError):
-    """A drill of {snapshot} needs {needed} MiB of memory, and {available} MiB are left here; a job that runs
-    might be killed for it.
+    """A drill of {snapshot} needs {needed} MiB of memory, and {available} MiB are left here; a running job
+    might be killed for lack of memory.
 
     Fix: drill on another machine that reaches the store, or when the job does not run.
     """
@@ -86,7 +86,10 @@ class NoProgressError(CwError):
 
 
 def check_free_memory(commit: Commit) -> None:
-    """:raises NoRoomForDrillError: what runs here would be short of memory."""
+    """Check that this machine has enough free memory for a drill of the snapshot.
+
+    :raises NoRoomForDrillError: the drill would leave running jobs short of memory.
+    """
     needed = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
     available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
     if needed > _SHARE * available:
@@ -96,14 +99,14 @@ def check_free_memory(commit: Commit) -> None:
 
 
 def prefer_for_oom_kill(pids: Iterable[int]) -> None:
-    """If memory runs out nevertheless, let the kernel kill these before any other process."""
+    """Make the kernel's OOM killer choose these processes before any other."""
     for pid in pids:
         with suppress(OSError):  # it has ended
             Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
 
 def isolated_command(words: Sequence[str]) -> list[str]:
-    """The argv that runs a command as pid 1, so that its exit kills all other processes."""
+    """Return the argv that runs a command as pid 1, so that its exit kills all other processes."""
     options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
     return [tool("unshare"), *options, "--", *words]
 
@@ -111,7 +114,8 @@ def isolated_command(words: Sequence[str]) -> list[str]:
 def drill(
     token: str, opened: Repository, settings: Settings, run_for: timedelta, progress: ProgressSink
 ) -> DrillReport:
-    """Restore a snapshot, watch it run, and end it. Only behind :func:`isolated_command`.
+    """Restore a snapshot, watch it run, and kill it. Call this only in a process from
+    :func:`isolated_command`.
 
     :raises NoProgressError: a rank does nothing, or has ended.
     """
@@ -124,7 +128,10 @@ def drill(
 
 @contextmanager
 def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
-    """Write the audit lines from a thread that keeps today's mounts: what the others write will not stay."""
+    """Write the drill's audit lines from a thread that keeps the host's mounts.
+
+    Whatever the other threads write goes to an overlay and is lost.
+    """
     line = audit.on_repository(settings, "drill", repository, ref)
     with ThreadPoolExecutor(1) as outside, ExitStack() as end:
         if outside.submit(LIBC.unshare, CLONE_NEWNS).result():
@@ -188,7 +195,7 @@ def _restore_here(
 
 
 def _delete_old_drills(drills: Path) -> None:
-    """Remove old leftovers of failed drills."""
+    """Delete the folders that failed drills left more than a week ago."""
     with suppress(OSError):
         for folder in drills.iterdir():
             if time.time() - folder.stat().st_mtime > _KEPT.total_seconds():
@@ -196,6 +203,6 @@ def _delete_old_drills(drills: Path) -> None:
 
 
 def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
-    """The job's network addresses."""
+    """Return the job's network addresses."""
     found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
     return {address for address in found if address and not address.startswith(_NON_ROUTABLE)}

@@ -1,4 +1,6 @@
-"""What changed between two snapshots: nodes, processes, mappings, files, environment, pages. Pure."""
+"""Computes what changed between two snapshots: nodes, processes, mappings, files, environment,
+pages. Pure.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +100,7 @@ def compare_snapshots(
 ) -> SnapshotDiff:
     """Compare two snapshots.
 
-    Trees are matched by node name, then in order, because a job may have moved. Processes are matched by pid
+    Trees are matched by node name, then in order, since a job may migrate. Processes are matched by pid
     and command, which a restore preserves, then by command alone.
 
     :param redactor: hides what looks secret in environments and command lines; None shows all.

@@ -49,7 +49,7 @@ class StatusOverview:
     jobs: list[Risk]
     """The risk of each job, most urgent first."""
     unread: list[str]
-    """What could not be read, and why."""
+    """A message for each record, node or snapshot that could not be read."""
     prune_failure: str = ""
 
 
@@ -89,21 +89,21 @@ class _OverviewReader:
             with self._noting_errors(f"job {name}"):
                 self._record(self._job(name))
             with self._noting_errors(f"policy history of {name}"):
-                story = self._job(name).story = read_stats(state_dir, name)
-                self._begun.setdefault(story.newest, float(story.newest_at))
+                stats = self._job(name).stats = read_stats(state_dir, name)
+                self._begun.setdefault(stats.newest, float(stats.newest_at))
         with self._noting_errors("history of prunes"):
             pruning = read_stats(state_dir, REPOSITORY).message
         self._ask_nodes()
         self._ask_repository()
-        now, runner, verdicts = time.time(), runner_is_active(state_dir), []
+        now, runner, risks = time.time(), runner_is_active(state_dir), []
         for job in self._jobs.values():
-            verdict = Risk(job, RiskLevel.RISK, ["its records are damaged"])
+            risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
             with self._noting_errors(f"job {job.id}"):
-                verdict = assess_risk(job, now, runner=runner)
-            verdicts.append(verdict)
-        verdicts.sort(key=by_urgency)
+                risk = assess_risk(job, now, runner=runner)
+            risks.append(risk)
+        risks.sort(key=by_urgency)
         where, pruning, *unread = self._redact(repository_name(self._settings) or "", pruning, *self._unread)
-        return StatusOverview(records.host(), where, now, runner, verdicts, [*dict.fromkeys(unread)], pruning)
+        return StatusOverview(records.host(), where, now, runner, risks, [*dict.fromkeys(unread)], pruning)
 
     @contextmanager
     def _noting_errors(self, what: str) -> Iterator[None]:
@@ -140,12 +140,12 @@ class _OverviewReader:
         record: ClusterJob | JobRecord | None = self._store.on_nodes(job.id)
         if isinstance(record, ClusterJob):
             job.nodes = [*dict.fromkeys(map(str, record.nodes))]
-            move = self._store.cluster.open_migration(job.id)
+            migration = self._store.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"
-            elif move is None or move.verdict:
+            elif migration is None or migration.verdict:
                 self._on_nodes.append(record)
-            elif any(op.runs and op.id == move.operation for op in job.operations):
+            elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
             else:
                 self._unread.append(
@@ -228,7 +228,7 @@ class _OverviewReader:
         redactor.learn(os.environ)
         texts = set(others)
         for job in jobs:
-            texts.update((job.command, job.labels), job.story.failing.values())
+            texts.update((job.command, job.labels), job.stats.failing.values())
             texts.update(op.text for op in job.operations)
             texts.update(finding.evidence for finding in job.findings)
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
@@ -236,10 +236,10 @@ class _OverviewReader:
         for job in jobs:
             job.command, job.labels = clean[job.command], clean[job.labels]
             job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
-            job.story.failing = {
+            job.stats.failing = {
                 # A hook's command line and output may hold anything.
                 task: "a hook failed; see the runner's log" if why.startswith("hook ") else clean[why]
-                for task, why in job.story.failing.items()
+                for task, why in job.stats.failing.items()
             }
             for op in job.operations:
                 op.text = clean[op.text]

@@ -63,7 +63,7 @@ class ReportBundle:
     kind: str
     job: str
     standing: str
-    """The operation's outcome, `running` or `died`."""
+    """The operation's status: its outcome, `running` or `died`."""
     members: dict[str, str] = field(default_factory=dict)
     missing: dict[str, str] = field(default_factory=dict)
     """The files that could not be collected, each with the reason."""

@@ -1,4 +1,4 @@
-"""What a failure now would cost each job, and which jobs need attention. Pure.
+"""Assesses how much work a failure now would cost each job, and which jobs need attention. Pure.
 
 Times are seconds since 1970.
 """
@@ -33,7 +33,7 @@ class TimelineEvent:
 
     id: str
     kind: str
-    """`snapshot`, or the kind of the operation."""
+    """`snapshot`, or the kind of the operation, such as `take`."""
     at: float
     outcome: str = "ok"
     """For an operation, its state as `status` shows it. For a snapshot: `ok`, `marked bad` or `damaged`."""
@@ -72,7 +72,7 @@ class JobOverview:
     findings: list[Finding] = field(default_factory=list)
     """The preflight findings from the job's start."""
     last_seen: float = 0.0
-    story: JobStats = field(default_factory=JobStats)
+    stats: JobStats = field(default_factory=JobStats)
     snapshots: list[TimelineEvent] | None = None
     """The job's snapshots in the order of their takes; None if the repository could not be read."""
     operations: list[TimelineEvent] = field(default_factory=list)
@@ -120,7 +120,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
         risks.append("its snapshots could not be read")
     elif job.started is not None:
         loss = max(0.0, now - (saved or job.started))
-        due = _next_snapshot_deadline(job.story, job.started, saved)
+        due = _next_snapshot_deadline(job.stats, job.started, saved)
         if saved is None and job.restored_from:
             risks.append("the snapshot it was restored from is gone or bad")
             loss = None
@@ -135,12 +135,12 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
             risks.append("its next snapshot is overdue")
     if job.snapshots and job.snapshots[-1].failed:
         risks.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
-    failing = set(job.story.failing)
+    failing = set(job.stats.failing)
     takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
     if takes and takes[-1].failed and takes[-1].at >= int(saved or job.started or 0):
         failing.add("take")
     risks += [f"the last {task} failed" for task in sorted(failing)]
-    if not job.story.schedule:
+    if not job.stats.schedule:
         doubts.append("no schedule")
     elif not runner:
         risks.append("the policy runner is not running")
@@ -160,9 +160,9 @@ def _saved_at(job: JobOverview) -> float | None:
     return job.started if any(s.id == job.restored_from for s in good) else None
 
 
-def _next_snapshot_deadline(story: JobStats, started: float, saved: float | None) -> float | None:
+def _next_snapshot_deadline(stats: JobStats, started: float, saved: float | None) -> float | None:
     """Return the time by which the next scheduled snapshot should be durable, or None without a schedule."""
-    schedule = story.schedule
+    schedule = stats.schedule
     if not schedule:
         return None
     since = saved or started
@@ -171,7 +171,7 @@ def _next_snapshot_deadline(story: JobStats, started: float, saved: float | None
     else:
         begins = since + schedule["every"]
     begins = max(begins, started + schedule["start_after"])
-    return begins + float(schedule["jitter"]) + 2 * max(story.durables, default=0.0) + _SLACK
+    return begins + float(schedule["jitter"]) + 2 * max(stats.durables, default=0.0) + _SLACK
 
 
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
@@ -190,6 +190,6 @@ def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
     return Risk(job, RiskLevel.OVER, [])
 
 
-def by_urgency(verdict: Risk) -> tuple[RiskLevel, bool, float, str]:
+def by_urgency(risk: Risk) -> tuple[RiskLevel, bool, float, str]:
     """Return the sort key of a job: by level, then dead jobs and unknown losses, then the largest losses."""
-    return verdict.level, verdict.loss is not None, -verdict.node_seconds, verdict.job.id
+    return risk.level, risk.loss is not None, -risk.node_seconds, risk.job.id

@@ -49,7 +49,7 @@ class TreeView:
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
     streams: tuple[PageSpans, ...]
-    """Everything stored for the tree."""
+    """The page ranges and chunks of every stream that is stored for the tree."""
 
 
 def load_views(

@@ -1,4 +1,4 @@
-"""What policies need to know about a job's pod and its nodes. Pure."""
+"""Parses what policies need to know about a job's pod and its nodes. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from typing import Any
 _JOBSET = "jobset.sigs.k8s.io/jobset-name"
 CORDON = "node.kubernetes.io/unschedulable"
 _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeDeletedByClusterAutoscaler"))
-"""Karpenter (since and before 1.0) and the cluster autoscaler set these taints, and no cordon."""
+"""The taints with which Karpenter (since and before 1.0) and the cluster autoscaler drain a node, without a
+cordon.
+"""
 
 
 def drain_taints(node: Any) -> frozenset[str]:

@@ -59,7 +59,7 @@ def apply_retention(
 ) -> list[SnapshotRef]:
     """Delete the snapshots of a job that no rule keeps, and return them."""
     gone = [
-        verdict.ref for verdict in retention_decisions(repository, job, policy, owner) if not verdict.stays
+        decision.ref for decision in retention_decisions(repository, job, policy, owner) if not decision.stays
     ]
     for ref in gone:
         with suppress(SnapshotNotFoundError):  # already deleted

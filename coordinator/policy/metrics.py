@@ -12,7 +12,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, write_to_textfile
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from cw_snapshot.coordinator.policy import healing_metrics
+from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
 
@@ -31,6 +31,17 @@ _GAUGES = {
     "failures_in_a_row": "Takes that failed since the last good one.",
 }
 
+_HEALING_HELP = {
+    "recoveries_total": "Tries to recover from a node loss.",
+    "lost_nodes": "Nodes that the job has lost and not yet replaced.",
+    "recovery_tries_left": "Tries before the runner gives up.",
+    "recovery_outage_seconds": "From the death to the first step, in the last recovery.",
+    "recovery_redone_seconds": "Work that the last recovery rolled back.",
+    "moves_total": "Attempts to leave sick nodes.",
+    "moves_left": "Migration attempts that remain in this hour.",
+    "sick_node": "1 for each sign that a node of the job shows.",
+    "straggler": "1, with the rank, node or link that all others wait for; or kind none or unknown.",
+}
 
 _PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
 """Failure codes that are exported as 0 from the start: Prometheus sees no increase in a counter that starts
@@ -41,17 +52,17 @@ at 1.
 class PolicyMetrics:
     """The metrics of all watched jobs.
 
-    :param cases: a live view of the jobs whose policy heals.
+    :param supervisors: a live view of the jobs whose policy heals.
     :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
     """
 
     def __init__(
         self,
         textfile: Path | None = None,
-        cases: Iterable[JobSupervisor] = (),
+        supervisors: Iterable[JobSupervisor] = (),
         recoverable: Callable[[], dict[str, float]] = dict,
     ) -> None:
-        self._cases, self._recoverable = cases, recoverable
+        self._supervisors, self._recoverable = supervisors, recoverable
         self._textfile = textfile
         self._registry = CollectorRegistry()
         self._families: list[Metric] = []
@@ -59,10 +70,10 @@ class PolicyMetrics:
         self.publish: Callable[[list[Metric]], None] = lambda _: None
         """A callback that receives the metrics after each update."""
 
-    def update(self, memories: dict[str, PolicyJobState], watched: set[str]) -> None:
+    def update(self, job_states: dict[str, PolicyJobState], watched: set[str]) -> None:
         """Recompute the metrics of the watched jobs, and publish them."""
-        families = [*_families({job: memories[job] for job in sorted(watched)}, self._recoverable())]
-        families += healing_metrics.healing_families(self._cases)
+        families = [*_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())]
+        families += _healing_families(self._supervisors)
         self._families = families
         self.publish(families)
         if self._textfile is not None:
@@ -73,7 +84,7 @@ class PolicyMetrics:
         yield from self._families
 
 
-def _families(memories: dict[str, PolicyJobState], recoverable: dict[str, float]) -> Iterator[Metric]:
+def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, float]) -> Iterator[Metric]:
     gauges = {
         name: GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=_JOB) for name, text in _GAUGES.items()
     }
@@ -87,32 +98,69 @@ def _families(memories: dict[str, PolicyJobState], recoverable: dict[str, float]
         labels=(*_JOB, "phase"),
     )
     deleted = CounterMetricFamily("cw_snapshot_deleted", "Snapshots that retention deleted.", labels=_JOB)
-    for job, memory in memories.items():
-        story, labels = memory.story, (job, memory.story.policy)
-        for name, value in _values(memory, story).items():
+    for job, job_state in job_states.items():
+        stats, labels = job_state.stats, (job, job_state.stats.policy)
+        for name, value in _values(job_state, stats).items():
             gauges[name].add_metric(labels, value)
         gauges["recoverable_timestamp_seconds"].add_metric(
-            labels, max(story.safe_at, recoverable.get(job, 0.0))
+            labels, max(stats.safe_at, recoverable.get(job, 0.0))
         )
-        takes.add_metric(labels, story.good)
-        deleted.add_metric(labels, story.deleted)
-        for code, count in {**_PREDECLARED_FAILURES, **story.failed}.items():
+        takes.add_metric(labels, stats.good)
+        deleted.add_metric(labels, stats.deleted)
+        for code, count in {**_PREDECLARED_FAILURES, **stats.failed}.items():
             failures.add_metric((*labels, code), count)
-        for phase, seconds in story.phases.items():
+        for phase, seconds in stats.phases.items():
             phases.add_metric((*labels, phase), seconds)
     yield from gauges.values()
     yield from (takes, failures, deleted, phases)
 
 
-def _values(memory: PolicyJobState, story: JobStats) -> dict[str, float]:
-    past = memory.pasts.get(PolicyTask.TAKE)
+def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:
+    last_run = job_state.last_runs.get(PolicyTask.TAKE)
     return {
-        "safe_timestamp_seconds": story.safe_at,
-        "pause_seconds": story.pauses[-1] if story.pauses else 0.0,
-        "durable_seconds": story.durables[-1] if story.durables else 0.0,
-        "seen_bytes": story.seen_bytes,
-        "stored_bytes": story.stored_bytes,
-        "verified_timestamp_seconds": story.verified_at,
-        "drilled_timestamp_seconds": story.drilled_at,
-        "failures_in_a_row": past.failures if past else 0,
+        "safe_timestamp_seconds": stats.safe_at,
+        "pause_seconds": stats.pauses[-1] if stats.pauses else 0.0,
+        "durable_seconds": stats.durables[-1] if stats.durables else 0.0,
+        "seen_bytes": stats.seen_bytes,
+        "stored_bytes": stats.stored_bytes,
+        "verified_timestamp_seconds": stats.verified_at,
+        "drilled_timestamp_seconds": stats.drilled_at,
+        "failures_in_a_row": last_run.failures if last_run else 0,
     }
+
+
+def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
+    """Yield the metrics of jobs whose policy heals. Unlike the others, they stay while a job is down."""
+    found: dict[str, Metric] = {}
+    for supervisor in supervisors:
+        if not (supervisor.whole or supervisor.issues) and supervisor.state.watched is None:
+            continue  # it has ended
+        for name, labels, value in _healing_samples(supervisor):
+            family = name.removesuffix("_total")
+            if name not in found:
+                found[name] = Metric(
+                    f"cw_snapshot_{family}", _HEALING_HELP[name], "gauge" if family == name else "counter"
+                )
+            known = {"job_id": supervisor.job, "policy": supervisor.rules.policy}
+            found[name].add_sample(f"cw_snapshot_{name}", known | labels, value)
+    yield from found.values()
+
+
+def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
+    state, rules = supervisor.state, supervisor.rules
+    if rules.recover:
+        for result in ("ok", "failed"):
+            yield "recoveries_total", {"result": result}, state.counts.get(f"recover:{result}", 0)
+        yield "lost_nodes", {}, len(supervisor.lost)
+        yield "recovery_tries_left", {}, max(0, rules.recover.tries - state.tries)
+        yield "recovery_outage_seconds", {}, state.outage_seconds
+        yield "recovery_redone_seconds", {}, state.redone_seconds
+    if rules.migrate:
+        for result in ("moved", "restarted", "failed"):
+            yield "moves_total", {"result": result}, state.counts.get(f"migrate:{result}", 0)
+        yield "moves_left", {}, migrations_left(state, rules.migrate, supervisor.ticks)
+    for node, sign, fatal in sorted({(s.node, s.sign, s.fatal) for s in supervisor.issues}):
+        yield "sick_node", {"node": node, "sign": sign, "fatal": str(fatal).lower()}, 1
+    if slow := supervisor.straggler:
+        named = {"kind": slow.kind, "node": slow.node, "rank": slow.rank, "link": slow.link}
+        yield "straggler", {label: "" if value is None else str(value) for label, value in named.items()}, 1

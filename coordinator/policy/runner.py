@@ -1,4 +1,4 @@
-"""The runner: a thin loop around the timetables that runs until it is signalled to stop.
+"""The policy runner: the main loop of `policy run`, which starts each job's tasks when they are due.
 
 Every few seconds it polls the jobs and the policy file, starts due work as tasks, and sleeps. It saves its
 state before and after each run, so a successor can take over however it exits.
@@ -47,7 +47,7 @@ period of a day.
 _POLL_CPU_DIVISOR = 100
 """Polling uses at most one part in this many of a core, however many jobs there are."""
 _LAST_TAKE = "last take"
-"""Name of tasks that take a job before its node is preempted."""
+"""The name of the asyncio tasks that take a job before its node is preempted. A shutdown lets them finish."""
 _LATE = 60.0
 """Seconds of delay after which the runner warns that takes are queueing."""
 _CHECK_CONCURRENCY = 1
@@ -95,13 +95,13 @@ class RunnerDeps:
 
     find_jobs: Callable[[Instant, Callable[[str], None]], list[RunningJob]]
     """Lists the running jobs. It reports the problems of single jobs to its callback."""
-    work: Callable[[PolicyDocument], TaskExecutor]
-    memory: StateStore
-    tell: Callable[[str], None]
+    executor: Callable[[PolicyDocument], TaskExecutor]
+    state_store: StateStore
+    log: Callable[[str], None]
     metrics: Callable[[dict[str, PolicyJobState], set[str]], None] = lambda *_: None
     """Receives the state of each job and the set of watched jobs after each poll."""
     now: Callable[[], Instant] = Instant.now
-    look: timedelta = POLL_INTERVAL
+    poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
 
 
@@ -114,18 +114,18 @@ class PolicyRunner:
     """
 
     path: Path
-    around: RunnerDeps
+    deps: RunnerDeps
     _document: PolicyDocument = field(init=False)
     _stamp: tuple[int, int, int] | None = field(init=False)
     _tables: dict[PolicyTask, Timetable] = field(init=False)
-    _memories: dict[str, PolicyJobState] = field(default_factory=dict)
+    _job_states: dict[str, PolicyJobState] = field(default_factory=dict)
     """The state of each job that is watched or has a run in progress."""
     _rules: dict[str, JobRules] = field(default_factory=dict)
-    _work: TaskExecutor = field(init=False)
+    _executor: TaskExecutor = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
-    _looking: bool = False
-    _next_look: float = 0.0
+    _polling: bool = False
+    _next_poll: float = 0.0
     """When the next poll is due, by `time.monotonic`."""
     _reload: bool = False
     _outdated: bool = False
@@ -138,17 +138,17 @@ class PolicyRunner:
     """The job, incarnation and trigger of each pod trigger that was active at the last poll."""
     _crowded: bool = False
     """Whether takes are starting late because too many are due at once."""
-    _wrong: list[str] = field(default_factory=list)
+    _problems: list[str] = field(default_factory=list)
     """The problems that the last poll reported."""
 
     def __post_init__(self) -> None:
         self._stamp = _file_stamp(self.path)
         self._document = read_policy(self.path, obeyed=True)
-        self._work = self.around.work(self._document)
+        self._executor = self.deps.executor(self._document)
         self._tables = {task: Timetable(_CHECK_CONCURRENCY) for task in PolicyTask}
         self._tables[PolicyTask.TAKE].parallel = self._document.parallel
-        self.around.memory.delete_old()
-        self._begun = self.around.now().ticks
+        self.deps.state_store.delete_old()
+        self._begun = self.deps.now().ticks
 
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT, then abort running takes, which resumes their jobs.
@@ -160,14 +160,14 @@ class PolicyRunner:
             loop.add_signal_handler(number, self.shut_down)
         loop.add_signal_handler(signal.SIGHUP, self.reload)
         loop.add_signal_handler(signal.SIGUSR1, self.notice)
-        if self.around.healer:
-            self._spawn(self.around.healer.run(self._poll_soon))
+        if self.deps.healer:
+            self._spawn(self.deps.healer.run(self._poll_soon))
         try:
             while not self._ending:
                 self._woken.clear()
-                wanted = self._reload or self._outdated or time.monotonic() >= self._next_look
-                if wanted and not self._looking:
-                    self._looking, self._outdated = True, False
+                wanted = self._reload or self._outdated or time.monotonic() >= self._next_poll
+                if wanted and not self._polling:
+                    self._polling, self._outdated = True, False
                     self._spawn(self._poll())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
                 await self._sleep()
@@ -191,11 +191,11 @@ class PolicyRunner:
 
     def notice(self) -> None:
         """Handle a preemption notice for this node."""
-        self._noticed = self._next_look == 0  # the jobs are not known yet
+        self._noticed = self._next_poll == 0  # the jobs are not known yet
         if self._noticed:
             return
-        told = self._tables[PolicyTask.TAKE].notice(self.around.now())
-        self.around.tell(f"notice: taking {', '.join(told) or 'no job; no policy has the trigger on_signal'}")
+        noticed = self._tables[PolicyTask.TAKE].notice(self.deps.now())
+        self.deps.log(f"notice: taking {', '.join(noticed) or 'no job; no policy has the trigger on_signal'}")
         self._woken.set()
 
     # -- the loop ------------------------------------------------------------------------------
@@ -208,8 +208,8 @@ class PolicyRunner:
         for task in filter(which, self._tasks):
             task.cancel()
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str | None = None) -> None:
-        task = asyncio.create_task(work, name=name)
+    def _spawn(self, executor: Coroutine[Any, Any, None], name: str | None = None) -> None:
+        task = asyncio.create_task(executor, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -220,10 +220,10 @@ class PolicyRunner:
             await self._poll_once()
         finally:
             spent = (time.process_time() - begun) * _POLL_CPU_DIVISOR
-            if self.around.healer and self.around.healer.active:  # its CPU time was counted too
-                spent = min(spent, 3 * self.around.look.total_seconds())
-            self._next_look = time.monotonic() + max(self.around.look.total_seconds(), spent)
-            self._looking = False
+            if self.deps.healer and self.deps.healer.active:  # its CPU time was counted too
+                spent = min(spent, 3 * self.deps.poll_interval.total_seconds())
+            self._next_poll = time.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)
+            self._polling = False
             if self._noticed:
                 self.notice()
             self._woken.set()
@@ -233,35 +233,35 @@ class PolicyRunner:
         if self._reload or stamp != self._stamp:
             self._reload, self._stamp = False, stamp
             self._reload_policy()
-        wrong = list[str]()
+        problems = list[str]()
         try:
-            jobs = await asyncio.to_thread(self.around.find_jobs, self.around.now(), wrong.append)
-            self._update_timetables(jobs, self.around.now(), wrong.append)
+            jobs = await asyncio.to_thread(self.deps.find_jobs, self.deps.now(), problems.append)
+            self._update_timetables(jobs, self.deps.now(), problems.append)
             self._notice_pods(jobs)
         except Exception as error:
-            wrong.append(f"jobs can't be listed: {error}")
+            problems.append(f"jobs can't be listed: {error}")
         try:
-            self.around.metrics(self._memories, set(self._tables[PolicyTask.TAKE].jobs))
+            self.deps.metrics(self._job_states, set(self._tables[PolicyTask.TAKE].jobs))
         except Exception as error:
-            wrong.append(f"metrics can't be written: {error}")
-        for line in dict.fromkeys(wrong):
-            if line not in self._wrong:  # not on every poll
-                self.around.tell(line)
-        self._wrong = wrong
+            problems.append(f"metrics can't be written: {error}")
+        for line in dict.fromkeys(problems):
+            if line not in self._problems:  # not on every poll
+                self.deps.log(line)
+        self._problems = problems
 
     def _reload_policy(self) -> None:
         try:
             document = read_policy(self.path, obeyed=True)
-            work = self.around.work(document)
+            executor = self.deps.executor(document)
         except CwError as error:
-            self.around.tell(f"{error}\nthe previous policies still apply")
+            self.deps.log(f"{error}\nthe previous policies still apply")
             return
-        self._document, self._work = document, work
+        self._document, self._executor = document, executor
         self._tables[PolicyTask.TAKE].parallel = self._document.parallel
-        self.around.tell(f"read {self.path}")
+        self.deps.log(f"read {self.path}")
 
     def _update_timetables(
-        self, jobs: Sequence[RunningJob], now: Instant, tell: Callable[[str], None]
+        self, jobs: Sequence[RunningJob], now: Instant, log: Callable[[str], None]
     ) -> None:
         """Pass the running jobs and their policies to the timetables."""
         before = set(self._tables[PolicyTask.TAKE].jobs)
@@ -270,7 +270,7 @@ class PolicyRunner:
         schedules: dict[str, dict[str, Any]] = {name: {} for name in before}
         for job in jobs:
             if rules := self._rules.get(job.id):
-                with isolate_job_errors(job.id, tell):
+                with isolate_job_errors(job.id, log):
                     tasks = self._tasks_of(job, rules, now)
                     schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
                     for task, one in tasks.items():
@@ -281,29 +281,29 @@ class PolicyRunner:
             daily = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
             watched[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, daily)
         for task, table in self._tables.items():
-            pasts = {job: m.pasts[task] for job, m in self._memories.items() if task in m.pasts}
-            table.set_jobs(watched[task], pasts, now, tell)
+            last_runs = {job: m.last_runs[task] for job, m in self._job_states.items() if task in m.last_runs}
+            table.set_jobs(watched[task], last_runs, now, log)
         after = set(self._tables[PolicyTask.TAKE].jobs)
         for name in sorted(after - before):
-            self.around.tell(f"{name}: protected by policy {self._rules[name].policy}")
+            self.deps.log(f"{name}: protected by policy {self._rules[name].policy}")
         for name, schedule in schedules.items():
-            story = self._memories[name].story
-            if (name in after and name not in before) or story.schedule != schedule:
-                story.schedule = schedule
+            stats = self._job_states[name].stats
+            if (name in after and name not in before) or stats.schedule != schedule:
+                stats.schedule = schedule
                 self._save(name, now)
         for name in sorted(before - after):
-            self.around.tell(f"{name}: no longer protected; it is down, or no policy selects it")
+            self.deps.log(f"{name}: no longer protected; it is down, or no policy selects it")
         used = {job for table in self._tables.values() for job in (*table.jobs, *table.running)}
-        self._memories = {job: memory for job, memory in self._memories.items() if job in used}
+        self._job_states = {job: job_state for job, job_state in self._job_states.items() if job in used}
 
     def _tasks_of(self, job: RunningJob, rules: JobRules, now: Instant) -> dict[PolicyTask, ScheduledJob]:
-        memory = self._memories[job.id] = self._load_state(job.id, now).for_owner(job.owner)
-        story, healer = memory.story, self.around.healer
-        story.policy = rules.policy
+        job_state = self._job_states[job.id] = self._load_state(job.id, now).for_owner(job.owner)
+        stats, healer = job_state.stats, self.deps.healer
+        stats.policy = rules.policy
         if not job.from_caches:
-            story.begun_at = round(now.wall_at(job.begun))
+            stats.begun_at = round(now.wall_at(job.begun))
         take = ScheduledJob(
-            job.id, job.incarnation, job.begun, job_timing(rules, job, story.measured()), job.limit
+            job.id, job.incarnation, job.begun, job_timing(rules, job, stats.measured()), job.limit
         )
         healed = healer.healed_at(job) if healer and not rules.stop else None
         tasks = {PolicyTask.TAKE: replace(take, healed=healed, grace=grace_of(rules, job))}
@@ -321,17 +321,17 @@ class PolicyRunner:
             for trigger in job.notices & rules.pod_triggers
         }
         for name, _, trigger in sorted(notices - self._pod_notices):
-            self.around.tell(f"notice: taking {name} ({trigger})")
-            self._tables[PolicyTask.TAKE].take_now(name, self.around.now())
+            self.deps.log(f"notice: taking {name} ({trigger})")
+            self._tables[PolicyTask.TAKE].take_now(name, self.deps.now())
         self._pod_notices = notices
 
     def _load_state(self, job: str, now: Instant) -> PolicyJobState:
-        if job not in self._memories:
-            self._memories[job] = self.around.memory.load(job, now)
-        return self._memories[job]
+        if job not in self._job_states:
+            self._job_states[job] = self.deps.state_store.load(job, now)
+        return self._job_states[job]
 
     def _start_due(self) -> None:
-        now = self.around.now()
+        now = self.deps.now()
         for task, table in self._tables.items():
             for start in table.start_due(now):
                 if task is PolicyTask.TAKE:
@@ -343,45 +343,45 @@ class PolicyRunner:
     def _warn_if_queueing(self, start: StartedRun, now: Instant) -> None:
         late = min(start.late, now.ticks - self._begun)  # earlier misses are not queueing
         if late > _LATE and not self._crowded:
-            self.around.tell(
+            self.deps.log(
                 f"{start.job} is taken {late:.0f} s late: at most {self._document.parallel} takes run at "
                 "once; raise `parallel`, or the intervals"
             )
         self._crowded = late > _LATE
 
     async def _run_task(self, task: PolicyTask, start: StartedRun, rules: JobRules) -> None:
-        story, outcome = self._memories[start.job].story, RunOutcome.FAILED
-        healer, can_wait = self.around.healer, task is PolicyTask.TAKE and start.why not in URGENT_REASONS
+        stats, outcome = self._job_states[start.job].stats, RunOutcome.FAILED
+        healer, can_wait = self.deps.healer, task is PolicyTask.TAKE and start.why not in URGENT_REASONS
         try:
             if can_wait and healer and healer.defers_takes(start.job):
                 outcome = RunOutcome.BUSY
             else:
-                outcome = await self._work.execute(task, start.job, rules, start.why, story)
+                outcome = await self._executor.execute(task, start.job, rules, start.why, stats)
         except Exception as error:  # a defect in the handling of one job must not hold up the others
-            self.around.tell(f"{start.job}: {type(error).__name__}: {error}")
-            story.record_failure(task.value, "internal", str(error))
-        now = self.around.now()
+            self.deps.log(f"{start.job}: {type(error).__name__}: {error}")
+            stats.record_failure(task.value, "internal", str(error))
+        now = self.deps.now()
         self._tables[task].finish_run(start.job, outcome, now)
         self._save(start.job, now)
         self._woken.set()
 
     def _save(self, job: str, now: Instant) -> None:
-        memory = self._memories[job]
+        job_state = self._job_states[job]
         for task, table in self._tables.items():
-            if past := table.pasts.get(job):
-                memory.pasts[task] = past
+            if last_run := table.last_runs.get(job):
+                job_state.last_runs[task] = last_run
         try:
-            self.around.memory.save(job, memory, now)
+            self.deps.state_store.save(job, job_state, now)
         except (CwError, OSError) as error:
-            self.around.tell(f"{job}: its history can't be saved: {error}")
+            self.deps.log(f"{job}: its history can't be saved: {error}")
 
     async def _sleep(self) -> None:
         """Sleep until a run is due, a run ends, or it is time to poll."""
-        now = self.around.now()
+        now = self.deps.now()
         wakes = [t for table in self._tables.values() if (t := table.next_wakeup()) is not None]
         waits = [ticks - now.ticks for ticks in wakes]
-        if not self._looking:
-            waits.append(self._next_look - time.monotonic())
+        if not self._polling:
+            waits.append(self._next_poll - time.monotonic())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), max(0.0, min(waits)) if waits else None)
 

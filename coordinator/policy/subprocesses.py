@@ -42,7 +42,7 @@ class CommandResult:
     code: int
     document: Mapping[str, Any]
     """The command's --json output; empty if that was not a JSON object."""
-    complaint: str = ""
+    stderr_tail: str = ""
     """The tail of the command's stderr, or of its stdout if stderr is empty."""
     timed_out: bool = False
     printed: str = ""
@@ -56,8 +56,8 @@ class CommandResult:
 
     @property
     def message(self) -> str:
-        told = [self.document.get("message"), *self.document.get("evidence", [])]
-        lines = [str(line) for line in told if line] or self.complaint.splitlines()[-3:]
+        said = [self.document.get("message"), *self.document.get("evidence", [])]
+        lines = [str(line) for line in said if line] or self.stderr_tail.splitlines()[-3:]
         if self.code < 0 and not (self.document or self.timed_out):
             lines.insert(0, f"killed by signal {-self.code}")
         return "; ".join(lines) or f"exit status {self.code}"
@@ -72,13 +72,13 @@ class _OutputCollector(asyncio.SubprocessProtocol):
     """Keeps the tail of a command's output, whose size is unbounded."""
 
     def __init__(self) -> None:
-        self._said = {1: bytearray(), 2: bytearray()}
+        self._logged = {1: bytearray(), 2: bytearray()}
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
         """Set once the command has exited and its pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        said, most = self._said[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR
+        said, most = self._logged[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR
         said += data
         if len(said) > 2 * most:
             del said[:-most]
@@ -90,9 +90,9 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self.silent.set()
 
     def result(self, code: int, *, timed_out: bool) -> CommandResult:
-        out, complaint = self._said[1], self._said[2] or self._said[1]
-        told = complaint[-_MAX_STDERR:].decode(errors="replace")
-        return CommandResult(code, _document(bytes(out)), told, timed_out, out.decode(errors="replace"))
+        out, stderr_tail = self._logged[1], self._logged[2] or self._logged[1]
+        said = stderr_tail[-_MAX_STDERR:].decode(errors="replace")
+        return CommandResult(code, _document(bytes(out)), said, timed_out, out.decode(errors="replace"))
 
 
 async def run(
@@ -109,7 +109,7 @@ async def run(
     :param patience: how long to wait after that signal before killing it.
     """
     try:
-        process, talk = await asyncio.get_running_loop().subprocess_exec(
+        process, output = await asyncio.get_running_loop().subprocess_exec(
             _OutputCollector,
             *words,
             env=environment,
@@ -123,17 +123,17 @@ async def run(
         assert isinstance(stdin, asyncio.WriteTransport)
         stdin.write(json.dumps(given or {}).encode())
         stdin.close()
-        timed_out = not await _wait_for(talk.exited, limit)
+        timed_out = not await _wait_for(output.exited, limit)
         if timed_out:
-            await _terminate(process.get_pid(), talk, patience)
+            await _terminate(process.get_pid(), output, patience)
         else:
-            await _wait_for(talk.silent, _DRAIN_TIMEOUT)
+            await _wait_for(output.silent, _DRAIN_TIMEOUT)
     except asyncio.CancelledError:
-        await _terminate(process.get_pid(), talk, patience)
+        await _terminate(process.get_pid(), output, patience)
         raise
     finally:
         process.close()
-    return talk.result(process.get_returncode() or 0, timed_out=timed_out)
+    return output.result(process.get_returncode() or 0, timed_out=timed_out)
 
 
 async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
@@ -142,12 +142,12 @@ async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
     return event.is_set()
 
 
-async def _terminate(group: int, talk: _OutputCollector, patience: timedelta) -> None:
+async def _terminate(group: int, output: _OutputCollector, patience: timedelta) -> None:
     """Signal a command and its children to exit, and make sure that they do."""
     for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
         with suppress(ProcessLookupError):
             os.killpg(group, number)
-        if await _wait_for(talk.silent, limit):
+        if await _wait_for(output.silent, limit):
             return
 
 

@@ -1,4 +1,4 @@
-"""What a policy does with a job: hooks, the take, retention, verification, drills, notices.
+"""Executes a policy's tasks for a job: hooks, the take, retention, verification, drills and notifications.
 
 Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
 in the job's statistics and returned as an outcome.
@@ -60,7 +60,7 @@ class _TaskRun:
     job: str
     rules: JobRules
     why: str
-    story: JobStats
+    stats: JobStats
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
         """Return the event sent to hooks and webhooks."""
@@ -73,7 +73,7 @@ class TaskExecutor(ABC):
 
     @abstractmethod
     async def execute(
-        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         """Execute a task for a job, record the result in the job's statistics, and log it.
 
@@ -88,21 +88,21 @@ class CommandTaskExecutor(TaskExecutor):
     :param config: the configuration file that was named instead of the usual one.
     """
 
-    def __init__(self, settings: Settings, config: Path | None, tell: Log) -> None:
+    def __init__(self, settings: Settings, config: Path | None, log: Log) -> None:
         self._environment = {**os.environ, **settings.to_environment(), VIA: "policy"}
         if config is not None:
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
-        self._tell = tell
+        self._log = log
         self._warned: dict[str, set[str]] = {}
 
     async def execute(
-        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         if task is PolicyTask.TAKE:
-            return await self._take(_TaskRun(task.value, job, rules, why.value, story), why)
+            return await self._take(_TaskRun(task.value, job, rules, why.value, stats), why)
         if task is PolicyTask.PRUNE:
-            return await self._prune(story)
-        return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, story))
+            return await self._prune(stats)
+        return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
         """Run one of our commands within a policy's limits."""
@@ -147,7 +147,7 @@ class CommandTaskExecutor(TaskExecutor):
             if ended.error in _JOB_GONE or ended.error == "busy":
                 busy = ended.error == "busy"
                 what = "another operation is under way; trying again soon" if busy else ended.message
-                self._tell(f"{job}: {what}")
+                self._log(f"{job}: {what}")
                 if rules.hooks.before:  # what these hooks started still has to be ended
                     await self._on_error(run, run.event("error", code=ended.error, message=ended.message))
                 return RunOutcome.BUSY if busy else RunOutcome.GONE
@@ -157,21 +157,21 @@ class CommandTaskExecutor(TaskExecutor):
         return RunOutcome.GOOD
 
     async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
-        story, pause, pages = run.story, report.get("pause_seconds"), report.get("pages") or {}
-        story.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
+        stats, pause, pages = run.stats, report.get("pause_seconds"), report.get("pages") or {}
+        stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         phases = {
             "preflight": report.get("preflight_seconds"),
             "pause": pause,
             "store": report.get("store_seconds"),
         }
-        story.phases = {name: seconds for name, seconds in phases.items() if seconds is not None}
-        story.seen_bytes = pages.get("seen_bytes", 0)
-        story.stored_bytes = pages.get("stored_bytes", 0)
+        stats.phases = {name: seconds for name, seconds in phases.items() if seconds is not None}
+        stats.seen_bytes = pages.get("seen_bytes", 0)
+        stats.stored_bytes = pages.get("stored_bytes", 0)
         paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
-        self._tell(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
+        self._log(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
         self._warn(run.job, report)
         if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
-            self._tell(f"{run.job}: {failed}")
+            self._log(f"{run.job}: {failed}")
         await self._report_success(run, take=report)
         if run.rules.retention is not None:
             await self._apply_retention(run, run.rules.retention)
@@ -181,13 +181,13 @@ class CommandTaskExecutor(TaskExecutor):
         found = merge_similar(map(Finding.from_json, report.get("findings", [])))
         for finding in found:
             if finding.code not in self._warned.get(job, ()):
-                self._tell(f"{job}: {label(finding)}: {finding}")
+                self._log(f"{job}: {label(finding)}: {finding}")
         self._warned[job] = {finding.code for finding in found}
 
     async def _apply_retention(self, run: _TaskRun, retention: RetentionConfig) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
         given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
-        given["owner"] = run.story.owner
+        given["owner"] = run.stats.owner
         ended = await subprocesses.run(
             [*_RETENTION_ARGV, run.job], self._environment, _RETENTION_TIMEOUT, given
         )
@@ -195,16 +195,16 @@ class CommandTaskExecutor(TaskExecutor):
             await self._report_failure(run, ended.error, ended.message)
             return
         gone = ended.document.get("deleted", [])
-        run.story.deleted += len(gone)
+        run.stats.deleted += len(gone)
         if gone:
-            self._tell(f"{run.job}: deleted {', '.join(gone)}")
+            self._log(f"{run.job}: deleted {', '.join(gone)}")
         await self._report_success(run)
 
     # -- looking after snapshots --------------------------------------------------------------
 
     async def _verify_or_drill(self, run: _TaskRun) -> RunOutcome:
-        story, rules = run.story, run.rules
-        words = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, story.owner), "--json"]
+        stats, rules = run.stats, run.rules
+        words = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, stats.owner), "--json"]
         if run.task == PolicyTask.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0
@@ -217,62 +217,62 @@ class CommandTaskExecutor(TaskExecutor):
         snapshot = str(ended.document.get("snapshot", ""))
         if ended.code == ExitCode.OK:
             if run.task == PolicyTask.VERIFY.value:
-                story.verified_at = time.time()
-                if snapshot and not story.newest:  # a newer one was found damaged
-                    story.newest, story.newest_at = snapshot, snapshot_time(snapshot).timestamp()
+                stats.verified_at = time.time()
+                if snapshot and not stats.newest:  # a newer one was found damaged
+                    stats.newest, stats.newest_at = snapshot, snapshot_time(snapshot).timestamp()
             else:
-                story.drilled_at = time.time()
-            self._tell(f"{run.job}: {run.task} of {snapshot} succeeded")
+                stats.drilled_at = time.time()
+            self._log(f"{run.job}: {run.task} of {snapshot} succeeded")
             await self._report_success(run)
             return RunOutcome.GOOD
         message = "; ".join(ended.document.get("problems", [])) or ended.message
-        if snapshot and snapshot == story.newest and run.task == PolicyTask.VERIFY.value:
-            story.newest, story.newest_at = "", 0.0
+        if snapshot and snapshot == stats.newest and run.task == PolicyTask.VERIFY.value:
+            stats.newest, stats.newest_at = "", 0.0
         tried = ended.code in _SNAPSHOT_FAULTS and not ended.timed_out and ended.error not in _MACHINE_FAULTS
         code = f"{run.task}-failed" if tried else ended.error
         return await self._report_failure(run, code, message)
 
-    async def _prune(self, story: JobStats) -> RunOutcome:
+    async def _prune(self, stats: JobStats) -> RunOutcome:
         ended = await subprocesses.run(
             [*LOW_PRIORITY_CLI_ARGV, "repo", "prune", "--json"], self._environment, _MAINTENANCE_TIMEOUT
         )
         if ended.code != ExitCode.OK:
             message = "; ".join(ended.document.get("problems", [])) or ended.message
-            story.record_failure(PolicyTask.PRUNE.value, ended.error, message)
-            self._tell(f"repository: not pruned ({ended.error}): {message}")
+            stats.record_failure(PolicyTask.PRUNE.value, ended.error, message)
+            self._log(f"repository: not pruned ({ended.error}): {message}")
             return RunOutcome.FAILED
-        story.failing.clear()
+        stats.failing.clear()
         freed = ended.document.get("freed_bytes", 0)
-        self._tell(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
+        self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
         return RunOutcome.GOOD
 
     # -- telling others ----------------------------------------------------------------------
 
     async def _report_failure(self, run: _TaskRun, code: str, message: str) -> RunOutcome:
-        run.story.record_failure(run.task, code, message)
+        run.stats.record_failure(run.task, code, message)
         what = "no snapshot" if run.task == PolicyTask.TAKE.value else f"{run.task} failed"
-        self._tell(f"{run.job}: {what} ({code}): {message}")
+        self._log(f"{run.job}: {what} ({code}): {message}")
         event = run.event("error", code=code, message=message)
         await self._on_error(run, event)
-        known = run.task in run.story.told
+        known = run.task in run.stats.told
         always = run.rules.notify is not None and run.rules.notify.always
         if (not known or always) and await self._notify(run, event) and not known:
-            run.story.told.append(run.task)
+            run.stats.told.append(run.task)
         return RunOutcome.FAILED
 
     async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
         if failed := await self._hooks(run.rules.hooks.on_error, run, event):
-            self._tell(f"{run.job}: {failed}")
+            self._log(f"{run.job}: {failed}")
 
     async def _report_success(self, run: _TaskRun, **more: Any) -> None:
         """Clear a task's failure, and tell the webhook that it works again if it was told of the failure.
 
         :param more: extra fields for a take's event.
         """
-        run.story.failing.pop(run.task, None)
-        if run.task in run.story.told:
+        run.stats.failing.pop(run.task, None)
+        if run.task in run.stats.told:
             if await self._notify(run, run.event("recovered", **more)):
-                run.story.told.remove(run.task)
+                run.stats.told.remove(run.task)
         elif more and run.rules.notify and run.rules.notify.always:
             await self._notify(run, run.event("after", **more))
 
@@ -296,6 +296,6 @@ class CommandTaskExecutor(TaskExecutor):
         )
         if ended.timed_out or ended.code:
             how = "it did not answer" if ended.timed_out else ended.message
-            self._tell(f"{run.job}: the webhook was not notified: {how}")
+            self._log(f"{run.job}: the webhook was not notified: {how}")
             return False
         return True

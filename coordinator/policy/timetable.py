@@ -42,7 +42,7 @@ class Timetable:
     def __init__(self, parallel: int) -> None:
         self.parallel = parallel
         self.jobs: dict[str, ScheduledJob] = {}
-        self.pasts: dict[str, LastRun] = {}
+        self.last_runs: dict[str, LastRun] = {}
         """The last run of each job that is watched or has a run in progress."""
         self.running: dict[str, StartedRun] = {}
         self._heap: list[tuple[float, int, str, RunReason]] = []
@@ -50,7 +50,7 @@ class Timetable:
         reach the top.
         """
         self._count = 0
-        self._true: dict[str, int] = {}
+        self._current: dict[str, int] = {}
         """The sequence number of each job's current heap entry."""
         self._urgent: dict[str, DueRun] = {}
         """The runs that are due before a preemption or time limit. They ignore the concurrency limit."""
@@ -61,14 +61,14 @@ class Timetable:
     def set_jobs(
         self,
         jobs: Mapping[str, ScheduledJob],
-        pasts: Mapping[str, LastRun],
+        last_runs: Mapping[str, LastRun],
         now: Instant,
-        tell: Callable[[str], None] = print,
+        log: Callable[[str], None] = print,
     ) -> None:
         """Replace the set of watched jobs. Runs in progress are unaffected.
 
-        :param pasts: the history of newly watched jobs.
-        :param tell: gets the error of a job that can't be planned, and is therefore not watched.
+        :param last_runs: the history of newly watched jobs.
+        :param log: gets the error of a job that can't be planned, and is therefore not watched.
         """
         self._detect_clock_change(now)
         known, self.jobs = self.jobs, dict(jobs)
@@ -77,13 +77,13 @@ class Timetable:
             if known.get(job) == watched:
                 continue
             gone.add(job)
-            with isolate_job_errors(job, tell):
-                past = self.pasts.get(job) or pasts.get(job)
-                if past is None or past.incarnation != watched.incarnation:
-                    past = LastRun.initial(watched, now)
+            with isolate_job_errors(job, log):
+                last_run = self.last_runs.get(job) or last_runs.get(job)
+                if last_run is None or last_run.incarnation != watched.incarnation:
+                    last_run = LastRun.initial(watched, now)
                 elif job not in known:
-                    past = due.after_clock_change(watched, past, now)
-                self.pasts[job] = past
+                    last_run = due.after_clock_change(watched, last_run, now)
+                self.last_runs[job] = last_run
                 self._schedule(job, now)
                 gone.remove(job)
         for job in gone:
@@ -91,7 +91,7 @@ class Timetable:
             self.jobs.pop(job, None)
             self._first_try.pop(job, None)
             if job not in self.running:
-                self.pasts.pop(job, None)
+                self.last_runs.pop(job, None)
 
     def start_due(self, now: Instant) -> list[StartedRun]:
         """Mark the runs that are due as running and return them, most overdue first."""
@@ -110,9 +110,9 @@ class Timetable:
 
     def _begin(self, job: str, why: RunReason, ticks: float, now: Instant) -> StartedRun:
         self._unschedule(job)
-        if not self.pasts[job].tries or why is not RunReason.NOTICE:
+        if not self.last_runs[job].tries or why is not RunReason.NOTICE:
             self._first_try[job] = now.ticks
-        self.pasts[job] = due.begin_run(self.jobs[job], self.pasts[job], why, now)
+        self.last_runs[job] = due.begin_run(self.jobs[job], self.last_runs[job], why, now)
         self.running[job] = StartedRun(job, why, now.ticks - ticks)
         return self.running[job]
 
@@ -121,26 +121,28 @@ class Timetable:
         self._detect_clock_change(now)
         start = self.running.pop(job)
         if job not in self.jobs:
-            del self.pasts[job]
+            del self.last_runs[job]
             return
-        past = self.pasts[job]
-        if past.begun is not None:  # otherwise the job was restored, and this run was of its old incarnation
+        last_run = self.last_runs[job]
+        if (
+            last_run.begun is not None
+        ):  # otherwise the job was restored, and this run was of its old incarnation
             urgent_for = now.ticks - self._first_try.setdefault(job, now.ticks)
-            self.pasts[job] = due.end_run(self.jobs[job], past, start.why, outcome, now, urgent_for)
+            self.last_runs[job] = due.end_run(self.jobs[job], last_run, start.why, outcome, now, urgent_for)
         self._schedule(job, now)
 
     def notice(self, now: Instant) -> list[str]:
         """Handle a preemption notice: make every job with the trigger `on_signal` due now, and return these
         jobs.
         """
-        told = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
-        for job in told:
+        noticed = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
+        for job in noticed:
             self.take_now(job, now)
-        return told
+        return noticed
 
     def take_now(self, job: str, now: Instant) -> None:
         """Take a watched job at once."""
-        self.pasts[job] = self.pasts[job]._replace(noticed=True, retry=None, tries=0)
+        self.last_runs[job] = self.last_runs[job]._replace(noticed=True, retry=None, tries=0)
         self._schedule(job, now)
 
     def next_wakeup(self) -> float | None:
@@ -156,27 +158,27 @@ class Timetable:
         """Drop stale entries from the top of the heap, and return the due time of the first current one."""
         while self._heap:
             ticks, number, job, _ = self._heap[0]
-            if self._true.get(job) == number:
+            if self._current.get(job) == number:
                 return ticks
             heappop(self._heap)
         return None
 
     def _unschedule(self, job: str) -> None:
-        self._true.pop(job, None)
+        self._current.pop(job, None)
         self._urgent.pop(job, None)
 
     def _schedule(self, job: str, now: Instant) -> None:
         self._unschedule(job)
         if job in self.running:
             return
-        urgent = due.urgent_run(self.jobs[job], self.pasts[job], now)
+        urgent = due.urgent_run(self.jobs[job], self.last_runs[job], now)
         if urgent is not None:
             self._urgent[job] = urgent
-        found = due.next_run(self.jobs[job], self.pasts[job], now)
+        found = due.next_run(self.jobs[job], self.last_runs[job], now)
         if found is None or found == urgent:
             return
         self._count += 1
-        self._true[job] = self._count
+        self._current[job] = self._count
         heappush(self._heap, (found.ticks, self._count, job, found.why))
 
     def _detect_clock_change(self, now: Instant) -> None:
@@ -188,5 +190,5 @@ class Timetable:
             return
         self._heap.clear()
         for job, watched in self.jobs.items():
-            self.pasts[job] = due.after_clock_change(watched, self.pasts[job], now)
+            self.last_runs[job] = due.after_clock_change(watched, self.last_runs[job], now)
             self._schedule(job, now)

@@ -1,4 +1,4 @@
-"""Whether a recorded process is still running.
+"""Checks whether a recorded process is still running.
 
 A pid is valid in only one pid namespace. If containers share a state directory, or a job asks about itself,
 records name pids in namespaces that we can't see. Then the only evidence is a lock, which is released when

@@ -1,4 +1,4 @@
-"""What a job has lost, and which snapshots can bring it back. Pure.
+"""Determines which trees a job has lost, and which snapshots can bring it back. Pure.
 
 Invariant: every node on which a tree of the job may run either answers, so that the tree can be killed, or is
 a suspect. No new incarnation begins until each suspect is proven dead.
@@ -25,7 +25,7 @@ class TreeRecord:
     tree: int
     incarnation: int
     state: str
-    """`running`, `ended` or `lost`."""
+    """The tree's state: `running`, `ended` or `lost`."""
     exit_code: int | None = None
     started: str = ""
     restored_from: str = ""
@@ -82,7 +82,7 @@ def assess_loss(
 
 
 def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
-    """Return the trees whose leases must run out, since a silent node may have them.
+    """Return the trees that may run on an unreachable node, whose leases must therefore expire first.
 
     :param leased: the suspects that only a lease proves dead. One outside the record may have any tree.
     """
@@ -173,7 +173,7 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:
-    """Return whether a snapshot of which only the id is left was taken after a commit."""
+    """Return whether a snapshot, known only by its id, was taken after a commit."""
     seen = snapshot in (commit.snapshot, *commit.before)
     return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
 

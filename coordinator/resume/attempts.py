@@ -89,7 +89,7 @@ class ResumeResult:
 
     job: str
     snapshot: str | None = None
-    """The snapshot it resumed from; None if it started from scratch."""
+    """The snapshot that the job resumed from; None if it started from scratch."""
     why: str = ""
     failed: list[dict[str, Any]] = field(default_factory=list)
     """Newer snapshots that could not be restored: `snapshot`, `code`, `message`, `marked` as damaged."""

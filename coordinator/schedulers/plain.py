@@ -18,7 +18,7 @@ from cw_snapshot.storage.given_path import given_path
 class NodeOutOfServiceError(CwError):
     """Node {node} is out of service: {reason}
 
-    Fix: choose another node. If this one is well again, delete its files in {folder}.
+    Fix: choose another node. If this one is healthy again, delete its files in {folder}.
     """
 
     code = "node-out-of-service"
@@ -27,7 +27,7 @@ class NodeOutOfServiceError(CwError):
 
 @dataclass(frozen=True)
 class PlainScheduler(Scheduler):
-    """Hands out idle nodes that are in service."""
+    """The scheduler of a cluster that has none: any idle node that is in service can be a spare."""
 
     job: ClusterJob
     marks: NodeStateFiles
@@ -36,7 +36,10 @@ class PlainScheduler(Scheduler):
 
     @classmethod
     def of(cls, job: ClusterJob, settings: Settings) -> PlainScheduler:
-        """:raises SettingsError: the cluster file's `spares` or `node_states` can't be used."""
+        """Create the scheduler from the cluster file.
+
+        :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
+        """
         path, folder = settings.cluster, settings.state_dir / "node-states"
         if path is None:
             return cls(job, NodeStateFiles(folder))
@@ -71,7 +74,7 @@ class PlainScheduler(Scheduler):
         return fit[:count]
 
     def unfit_reason(self, node: str, pool: Sequence[str] | None) -> str:
-        """Why an idle node can't be a spare; empty if it can."""
+        """Return why an idle node can't be a spare, or "" if it can."""
         state = self.marks.state(node)
         if state.off or state.draining:
             return f"{'off' if state.off else 'drained'} ({state.reason})"
@@ -83,7 +86,7 @@ class PlainScheduler(Scheduler):
                 raise NodeOutOfServiceError(node=node, reason=state.reason, folder=self.marks.folder)
 
     def release(self, nodes: Sequence[str]) -> None:
-        """Nothing was reserved."""
+        """Do nothing: this scheduler reserves no nodes."""
 
     def leave(self, node: str, reason: str | None) -> None:
         if reason is not None:

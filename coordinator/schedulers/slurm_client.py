@@ -16,7 +16,9 @@ from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
 
 COMMAND_TIMEOUT = timedelta(seconds=15)
-"""A little more than Slurm's default MessageTimeout, so that a command can say what is wrong."""
+"""The timeout of a Slurm command: a little above Slurm's default MessageTimeout, so that it can report its
+error.
+"""
 _INHERITED = ("PATH", "LD_LIBRARY_PATH", "SLURM_CONF", "SLURM_CONF_SERVER")
 """The only variables that Slurm's commands inherit. Others could filter squeue's output, change what salloc
 asks for, or hold root's secrets.

@@ -1,4 +1,4 @@
-"""Which connections to an agent's unix socket get a process, and when.
+"""Admission control for an agent's unix sockets: decides which connections get a process, and when.
 
 A connection is *queued* until it has sent something; that costs only a descriptor. It is *opening* while its
 process reads the request. That process then claims a slot of the request's kind, and keeps it until it ends.
@@ -29,7 +29,7 @@ QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at 
 OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
 REQUEST_SECONDS = 30.0
 _CHANNEL = "CW_AGENT_SLOTS_FD"
-"""Names the descriptor on which a connection's process claims its slot."""
+"""The environment variable with the descriptor on which a connection's process claims its slot."""
 _MESSAGE = 4096
 
 

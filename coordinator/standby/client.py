@@ -1,4 +1,4 @@
-"""The cw-standby at the other end of a connection. The kernel and the runtime say who it is."""
+"""The cw-standby at the other end of a connection, as the kernel and the container runtime identify it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which unused job ids a container may claim."""
+"""Decides which unused job ids a container may claim."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of the nodes that don't answer a standby may count as dead. Pure."""
+"""Decides which unreachable nodes a standby may count as dead before it restores its job. Pure."""
 
 from __future__ import annotations
 

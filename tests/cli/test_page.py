@@ -36,7 +36,7 @@ def page(folder, text, jobs=4, age=0):
     now, verdicts = time.time() - age, []
     for n in range(jobs):
         job = JobOverview(f"{text}-{n}.", "running", now - 999, nodes=[text], command=text, labels=text)
-        job.story = JobStats(policy=text, failing={text: text})
+        job.stats = JobStats(policy=text, failing={text: text})
         job.snapshots = [TimelineEvent(text, "snapshot", now - 500, "ok", 0.03, 1 << 30, 1 << 20, text)]
         outcomes = ("ok", text, "running")[: 2 if n else 3]
         job.operations = [

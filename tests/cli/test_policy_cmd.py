@@ -48,7 +48,7 @@ def job(state: Path, ended_job: JobRecord) -> str:
     JobStore(state).save(record)
     memory = PolicyJobState()
     for pause in (0.1, 0.3):
-        memory.story.record_take("S", 1.0, pause, 5.0)
+        memory.stats.record_take("S", 1.0, pause, 5.0)
     StateStore(state, procfs.boot_id()).save("llama", memory, Instant.now())
     return "llama"
 

@@ -73,7 +73,7 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
         root, data = read_yaml(text)
     except YamlError as error:
         raise PolicyFileError(
-            path=path, evidence=[_format_error(path, *told) for told in error.mistakes]
+            path=path, evidence=[_format_error(path, *mistake) for mistake in error.mistakes]
         ) from error
     try:
         document = PolicyDocument.model_validate({} if data is None else data)
@@ -128,17 +128,17 @@ _MESSAGES = {
 
 
 def _message(text: str, kind: str, place: KeyPath) -> str:
-    told = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
+    message = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
     if kind == "string_pattern_mismatch" and "spares" in place:
         return "is not one node's name; write a list such as [node7, node8]"
     if kind != "extra_forbidden":
-        return told
+        return message
     if tuple(place[-2:]) == ("migrate", "true"):
-        return f'{told}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
+        return f'{message}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
     if place[-1] in _field_names():
-        return f"{told}; check its indentation and brackets"
+        return f"{message}; check its indentation and brackets"
     alike = get_close_matches(str(place[-1]), _field_names(), 1)
-    return f"{told}; is {alike[0]} meant?" if alike else told
+    return f"{message}; is {alike[0]} meant?" if alike else message
 
 
 @cache

@@ -1,4 +1,6 @@
-"""What a policy file says about each job. Pure."""
+"""Resolves the policy file for each job: which policy selects it, and that policy's rules with the defaults.
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +56,11 @@ class RunningJob:
     namespace: str = ""
     """The Kubernetes namespace of the job's pods; empty outside Kubernetes."""
     hosts: tuple[str, ...] = ()
-    """The nodes of a job of several trees."""
+    """The node of each tree, if the job was started on nodes of a cluster."""
     pod: PodInfo | None = None
     """The job's first pod, once the API server has described it."""
     notices: frozenset[str] = frozenset()
-    """The triggers whose condition holds now."""
+    """The pod triggers (`on_eviction`, `on_drain`) whose condition holds now."""
     from_caches: bool = False
     """Whether the job was restored from a snapshot that is not durable, so that its start is not a safe
     point.
@@ -105,7 +107,7 @@ class JobRules:
 
 @dataclass(frozen=True, slots=True)
 class TakeTimes:
-    """Measurements from a job's earlier takes."""
+    """The median pause and time until durable of a job's latest takes, in seconds."""
 
     pause: float | None = None
     durable: float = 0.0
@@ -153,7 +155,9 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
 
 
 def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolicy:
-    """Return the rules of a retention section; with no rules, everything stays."""
+    """Convert a policy's `retention` section to the repository's rules. Without rules, every
+    snapshot stays.
+    """
     if given is None:
         return RetentionPolicy()
     return RetentionPolicy(
@@ -219,7 +223,7 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
 
 
 def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:
-    """Return the interval that `optimal` chooses for a job; None where the policy names times."""
+    """Return the interval that the schedule `optimal` chooses for a job, or None for any other schedule."""
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
     wanted = rules.schedule.optimal

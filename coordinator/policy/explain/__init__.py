@@ -1,0 +1,1 @@
+"""`policy explain`: the next runs of each job, and what its snapshots cost. Start with `explanation`."""

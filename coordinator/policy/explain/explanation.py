@@ -40,7 +40,7 @@ INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
 @dataclass(frozen=True, slots=True)
 class PlannedRun:
     at: datetime
-    """UTC."""
+    """When the run is due, in UTC."""
     why: RunReason
 
 
@@ -88,25 +88,25 @@ class PolicyExplanation:
 def explain(
     document: PolicyDocument,
     jobs: Sequence[RunningJob],
-    memory: Callable[[str], PolicyJobState],
+    job_state: Callable[[str], PolicyJobState],
     repository: Repository | None,
     now: Instant,
-    charts: HealingStateStore | None = None,
+    state_store: HealingStateStore | None = None,
 ) -> list[PolicyExplanation]:
     """Explain what the policy file will do with each job.
 
-    :param memory: loads the runner's saved state of a job.
+    :param job_state: loads the runner's saved state of a job.
     :param repository: None leaves retention out.
     """
     rules = assign_rules(document, jobs)
     found = [
-        _explain_job(job, rules.get(job.id), memory(job.id).for_owner(job.owner), repository, now)
+        _explain_job(job, rules.get(job.id), job_state(job.id).for_owner(job.owner), repository, now)
         for job in jobs
     ]
     for job, one in zip(jobs, found, strict=True):
         if job.id in rules and rules[job.id].heals_jobs:
             one.notes += _healing_notes(
-                rules[job.id], job, charts.load(job.id, now) if charts else HealingState(), now
+                rules[job.id], job, state_store.load(job.id, now) if state_store else HealingState(), now
             )
     return found
 
@@ -114,16 +114,16 @@ def explain(
 def _explain_job(
     job: RunningJob,
     rules: JobRules | None,
-    memory: PolicyJobState,
+    job_state: PolicyJobState,
     repository: Repository | None,
     now: Instant,
 ) -> PolicyExplanation:
     if rules is None:
         return PolicyExplanation(job.id, None)
-    measured = memory.story.measured()
+    measured = job_state.stats.measured()
     watched = ScheduledJob(job.id, job.incarnation, job.begun, job_timing(rules, job, measured), job.limit)
-    found = PolicyExplanation(job.id, rules.policy, rules.paused, message=memory.story.message)
-    found.runs = next_runs(watched, memory.pasts.get(PolicyTask.TAKE), now)
+    found = PolicyExplanation(job.id, rules.policy, rules.paused, message=job_state.stats.message)
+    found.runs = next_runs(watched, job_state.last_runs.get(PolicyTask.TAKE), now)
     found.notes = [*_trigger_notes(rules, job)]
     found.interval = optimal_interval(rules, job, measured)
     if rules.schedule is not None and rules.schedule.optimal is not None and measured.pause is not None:
@@ -137,7 +137,7 @@ def _explain_job(
             interval=found.interval.seconds,
             durable=measured.durable,
             mtbf=mtbf,
-            seen_bytes=memory.story.seen_bytes,
+            seen_bytes=job_state.stats.seen_bytes,
         )
     if repository is not None:
         found.notes += notes_of_job(repository, job.id)
@@ -160,12 +160,12 @@ def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
         yield "its time limit is not known: the trigger before_time_limit does nothing"
 
 
-def _healing_notes(rules: JobRules, job: RunningJob, chart: HealingState, now: Instant) -> Iterator[str]:
+def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: Instant) -> Iterator[str]:
     if job.namespace or not job.hosts:
         yield "it was not started with --nodes: on_node_loss and migrate do nothing"
         return
     if recover := rules.recover:
-        left = max(0, recover.tries - chart.tries)
+        left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
         yield f"recovered after {causes}; {left} of {recover.tries} tries left"
         if recover.lease:
@@ -173,7 +173,7 @@ def _healing_notes(rules: JobRules, job: RunningJob, chart: HealingState, now: I
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
     if migrate := rules.migrate:
-        left = migrations_left(chart, migrate, now.ticks)
+        left = migrations_left(state, migrate, now.ticks)
         yield f"migrated on {', '.join(migrate.on)}; {left} of {migrate.per_hour} migrations left this hour"
     yield f"spares: {', '.join(rules.spares) or 'from the scheduler'}"
 
@@ -183,14 +183,18 @@ def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
     return {"interval_seconds": seconds, "paused": paused, "lost": lost}
 
 
-def next_runs(job: ScheduledJob, past: LastRun | None, now: Instant, count: int = RUNS) -> list[PlannedRun]:
+def next_runs(
+    job: ScheduledJob, last_run: LastRun | None, now: Instant, count: int = RUNS
+) -> list[PlannedRun]:
     """Return the next runs of a job, assuming that each succeeds instantly."""
-    if past is None or past.incarnation != job.incarnation:
-        past = LastRun.initial(job, now)
+    if last_run is None or last_run.incarnation != job.incarnation:
+        last_run = LastRun.initial(job, now)
     runs: list[PlannedRun] = []
-    while len(runs) < count and (found := due.next_run(job, past, now)) is not None:
+    while len(runs) < count and (found := due.next_run(job, last_run, now)) is not None:
         ticks = max(found.ticks, now.ticks)
         now = Instant(now.wall_at(ticks), ticks)
         runs.append(PlannedRun(datetime.fromtimestamp(now.wall, UTC), found.why))
-        past = due.end_run(job, due.begin_run(job, past, found.why, now), found.why, RunOutcome.GOOD, now)
+        last_run = due.end_run(
+            job, due.begin_run(job, last_run, found.why, now), found.why, RunOutcome.GOOD, now
+        )
     return runs

@@ -1,4 +1,4 @@
-"""When checkpoints that a job writes itself would cost less than snapshots. Pure.
+"""Computes when checkpoints that a job writes itself would cost less than snapshots. Pure.
 
 They hold only weights and optimizer state, but we assume that the job waits until they are written. Neither
 side is charged for restarting.

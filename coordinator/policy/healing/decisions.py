@@ -77,98 +77,98 @@ class Blocker:
     message: str
 
 
-def note_all_running(chart: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
+def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
     """Record that all trees of the job run. After `reset_after`, that gives the job its tries back."""
-    tries = chart.tries if now - chart.tried_at < rules.reset_after.total_seconds() else 0
-    return refresh_watch(replace(chart, watched=incarnation, recovering=False, tries=tries), now)
+    tries = state.tries if now - state.tried_at < rules.reset_after.total_seconds() else 0
+    return refresh_watch(replace(state, watched=incarnation, recovering=False, tries=tries), now)
 
 
-def refresh_watch(chart: HealingState, now: float) -> HealingState:
-    return chart if now - chart.watched_at < _REFRESH else replace(chart, watched_at=now)
+def refresh_watch(state: HealingState, now: float) -> HealingState:
+    return state if now - state.watched_at < _REFRESH else replace(state, watched_at=now)
 
 
 def recovery_blocker(
-    chart: HealingState, incarnation: int, rules: RecoverConfig, now: float
+    state: HealingState, incarnation: int, rules: RecoverConfig, now: float
 ) -> Blocker | None:
     """Return why a job that has lost nodes must not be recovered, or None if it may be."""
-    if chart.recovering and chart.tries >= rules.tries:
-        return Blocker("out-of-tries", f"it is still down after {chart.tries} tries")
-    if chart.watched != incarnation and not chart.unfinished:
+    if state.recovering and state.tries >= rules.tries:
+        return Blocker("out-of-tries", f"it is still down after {state.tries} tries")
+    if state.watched != incarnation and not state.unfinished:
         return Blocker("not-watched", "it was not running under this policy when it lost them")
-    if chart.tries >= rules.tries:
+    if state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it has used its {rules.tries} tries without staying up")
-    if now - chart.watched_at > HOUR + _REFRESH:
+    if now - state.watched_at > HOUR + _REFRESH:
         return Blocker("not-watched", "no runner has watched it for over an hour; it may have ended since")
     return None
 
 
-def reserves_nodes(chart: HealingState, now: float) -> bool:
+def reserves_nodes(state: HealingState, now: float) -> bool:
     """Return whether a recovery may still need the job's nodes, which look idle once its ranks have
     crashed.
     """
-    return (chart.watched is not None or chart.unfinished) and now - chart.watched_at <= HOUR + _REFRESH
+    return (state.watched is not None or state.unfinished) and now - state.watched_at <= HOUR + _REFRESH
 
 
-def retry_at(chart: HealingState) -> float:
+def retry_at(state: HealingState) -> float:
     """Return the earliest time for the next try."""
-    wait = min(_FIRST_RETRY * 4.0 ** min(chart.tries - 1, 8), _LAST_RETRY)
-    return chart.tried_at + (wait if chart.recovering else 0.0)
+    wait = min(_FIRST_RETRY * 4.0 ** min(state.tries - 1, 8), _LAST_RETRY)
+    return state.tried_at + (wait if state.recovering else 0.0)
 
 
-def begin_recovery(chart: HealingState, now: float) -> HealingState:
-    return replace(chart, tries=chart.tries + 1, tried_at=now, recovering=True)
+def begin_recovery(state: HealingState, now: float) -> HealingState:
+    return replace(state, tries=state.tries + 1, tried_at=now, recovering=True)
 
 
-def quarantine(chart: HealingState, nodes: Iterable[str], now: float) -> HealingState:
+def quarantine(state: HealingState, nodes: Iterable[str], now: float) -> HealingState:
     """Record that the job has left these unhealthy nodes, so that they are not used as spares for an hour."""
     return replace(
-        chart, left={n: chart.left[n] for n in quarantined_nodes(chart, now)} | dict.fromkeys(nodes, now)
+        state, left={n: state.left[n] for n in quarantined_nodes(state, now)} | dict.fromkeys(nodes, now)
     )
 
 
 def nodes_to_migrate_from(
-    chart: HealingState,
-    symptoms: Sequence[HealthIssue],
+    state: HealingState,
+    issues: Sequence[HealthIssue],
     nodes: Sequence[str],
     rules: MigrateConfig,
     now: float,
 ) -> list[str] | Blocker:
     """Decide which nodes the job is migrated away from now, or return why it is not migrated.
 
-    :param symptoms: the health issues of the job's nodes; at least one.
+    :param issues: the health issues of the job's nodes; at least one.
     :param nodes: the node of each tree.
     """
-    doomed = {s.node for s in symptoms if s.fatal}
-    movable = [s for s in symptoms if s.node not in doomed or s.sign == "command"]
+    failed_nodes = {s.node for s in issues if s.fatal}
+    movable = [s for s in issues if s.node not in failed_nodes or s.sign == "command"]
     if not movable:
-        fix = f"`recover --broken {','.join(sorted(doomed))}` rolls the job back onto spares"
+        fix = f"`recover --broken {','.join(sorted(failed_nodes))}` rolls the job back onto spares"
         return Blocker("gpu-failed", f"the GPU's state can't be saved; {fix}")
     again = {
-        n for tree, n in enumerate(nodes) if now - chart.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY
+        n for tree, n in enumerate(nodes) if now - state.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY
     }
     sources = list(dict.fromkeys(s.node for s in movable if s.sign != "slow" or s.node not in again))
     if not sources:
         return Blocker(
             "slow-again", "these ranks were slow on their last node too; look for the cause in the job"
         )
-    if migrations_left(chart, rules, now) == 0:
+    if migrations_left(state, rules, now) == 0:
         return Blocker("out-of-moves", f"its budget of migrations is spent (per_hour: {rules.per_hour})")
-    if chart.moves and now - chart.moves[-1] < rules.cool_down.total_seconds():
+    if state.moves and now - state.moves[-1] < rules.cool_down.total_seconds():
         return Blocker("cool-down", f"the last attempt was less than {rules.cool_down} ago")
     return sources
 
 
-def migrations_left(chart: HealingState, rules: MigrateConfig, now: float) -> int:
-    return max(0, rules.per_hour - sum(now - at < HOUR for at in chart.moves))
+def migrations_left(state: HealingState, rules: MigrateConfig, now: float) -> int:
+    return max(0, rules.per_hour - sum(now - at < HOUR for at in state.moves))
 
 
-def begin_migration(chart: HealingState, now: float) -> HealingState:
-    moves = [*(at for at in chart.moves if now - at < HOUR), now]
-    return replace(chart, moves=moves, moving=True, watched_at=now)
+def begin_migration(state: HealingState, now: float) -> HealingState:
+    moves = [*(at for at in state.moves if now - at < HOUR), now]
+    return replace(state, moves=moves, moving=True, watched_at=now)
 
 
 def end_migration(
-    chart: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
+    state: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
 ) -> HealingState:
     """Record the end of a migration attempt, which starts the cool-down.
 
@@ -178,15 +178,15 @@ def end_migration(
     slow = {s.node for s in left if s.sign == "slow"}
     return replace(
         quarantine(
-            chart, (s.node for s in left if s.sign != "drain"), now
+            state, (s.node for s in left if s.sign != "drain"), now
         ),  # the scheduler says when that ends
-        moves=[*chart.moves[:-1], now],
-        slow_trees=chart.slow_trees | {str(tree): now for tree, node in enumerate(nodes) if node in slow},
+        moves=[*state.moves[:-1], now],
+        slow_trees=state.slow_trees | {str(tree): now for tree, node in enumerate(nodes) if node in slow},
     )
 
 
-def quarantined_nodes(chart: HealingState, now: float) -> set[str]:
+def quarantined_nodes(state: HealingState, now: float) -> set[str]:
     """Return the nodes that were left as unhealthy within the hour. Without load, a hot or slow node looks
     healthy.
     """
-    return {node for node, at in chart.left.items() if now - at < HOUR}
+    return {node for node, at in state.left.items() if now - at < HOUR}

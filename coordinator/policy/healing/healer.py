@@ -37,27 +37,31 @@ class Healer:
 
     def __init__(self, settings: Settings, shared: HealingContext) -> None:
         self._settings, self._shared = settings, shared
-        self._orders: tuple[PolicyDocument, CommandTaskExecutor] | None = None
+        self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
         """The jobs that have no supervisor although their saved state says that they are watched."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
-    def set_policy(self, document: PolicyDocument, work: CommandTaskExecutor) -> None:
+    def set_policy(self, document: PolicyDocument, executor: CommandTaskExecutor) -> None:
         """Apply this policy file from now on."""
-        self._orders = document, work
+        self._policy = document, executor
 
     def healed_at(self, job: RunningJob) -> float | None:
         """Return when this incarnation was recovered or migrated, on the monotonic clock, or None."""
-        case = self._shared.cases.get(job.id)
-        return case.healed[1] if case and case.healed and case.healed[0] == job.incarnation else None
+        supervisor = self._shared.supervisors.get(job.id)
+        return (
+            supervisor.healed[1]
+            if supervisor and supervisor.healed and supervisor.healed[0] == job.incarnation
+            else None
+        )
 
     def defers_takes(self, job: str) -> bool:
-        return job in self._shared.cases and self._shared.cases[job].defers_takes
+        return job in self._shared.supervisors and self._shared.supervisors[job].defers_takes
 
     @property
     def active(self) -> bool:
-        return bool(self._shared.cases)
+        return bool(self._shared.supervisors)
 
     async def run(self, on_healed: Callable[[], None]) -> None:
         """Supervise jobs until cancelled.
@@ -72,99 +76,107 @@ class Healer:
                     await self._update_supervisors()
                 await asyncio.sleep(_LIST_INTERVAL.total_seconds())
         finally:
-            for case in self._shared.cases.values():
-                case.open = False
+            for supervisor in self._shared.supervisors.values():
+                supervisor.open = False
             await asyncio.gather(*self._tasks)
 
     async def _update_supervisors(self) -> None:
-        assert self._orders is not None
-        (document, work), cases = self._orders, self._shared.cases
+        assert self._policy is not None
+        (document, executor), supervisors = self._policy, self._shared.supervisors
         wanted = {}
         if self._left is None:
-            self._left = set(await asyncio.to_thread(self._supervised_states, self._shared.charts.names()))
+            self._left = set(
+                await asyncio.to_thread(self._supervised_states, self._shared.state_store.names())
+            )
         left = set(self._left)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
-            jobs = await asyncio.to_thread(healable_jobs, self._settings, self._shared.over, {*left, *cases})
+            jobs = await asyncio.to_thread(
+                healable_jobs, self._settings, self._shared.over, {*left, *supervisors}
+            )
             wanted = {job: rules for job, rules in assign_rules(document, jobs).items() if rules.heals_jobs}
-        for job in cases.keys() - wanted.keys():
-            cases[job].open = False
+        for job in supervisors.keys() - wanted.keys():
+            supervisors[job].open = False
         for job, rules in wanted.items():
-            if job not in cases:
-                cases[job] = self._new_supervisor(job, rules, work)
-                self._tasks.add(task := asyncio.create_task(self._supervise(cases[job])))
+            if job not in supervisors:
+                supervisors[job] = self._new_supervisor(job, rules, executor)
+                self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
                 task.add_done_callback(self._tasks.discard)
-            cases[job].rules, cases[job].work = rules, work
-        self._mark_unsupervised(left - cases.keys())
+            supervisors[job].rules, supervisors[job].executor = rules, executor
+        self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
 
     def _supervised_states(self, jobs: Iterable[str]) -> dict[str, HealingState]:
         found, now = {}, self._shared.now()
         for job in jobs:
             with suppress(Exception):  # a damaged state file is reported when its job is healed
-                if (chart := self._shared.charts.load(job, now)).watched is not None or chart.unfinished:
-                    found[job] = chart
+                if (state := self._shared.state_store.load(job, now)).watched is not None or state.unfinished:
+                    found[job] = state
         return found
 
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
         """Mark jobs as no longer watched, so that a failure while no policy heals them is not recovered
         later.
         """
-        charts, now = self._shared.charts, self._shared.now()
-        for job, chart in self._supervised_states(jobs).items():
+        state_store, now = self._shared.state_store, self._shared.now()
+        for job, state in self._supervised_states(jobs).items():
             with suppress(Exception):
-                charts.save(job, replace(chart, watched=None, recovering=False, moving=False), now)
+                state_store.save(job, replace(state, watched=None, recovering=False, moving=False), now)
 
-    def _new_supervisor(self, job: str, rules: JobRules, work: CommandTaskExecutor) -> JobSupervisor:
+    def _new_supervisor(self, job: str, rules: JobRules, executor: CommandTaskExecutor) -> JobSupervisor:
         # gRPC takes as much memory as all the rest of a runner.
         from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 
-        case = JobSupervisor(
-            job, rules, work, HealthChecker(self._settings, self._read_at), self._shared, HealingState()
+        supervisor = JobSupervisor(
+            job, rules, executor, HealthChecker(self._settings, self._read_at), self._shared, HealingState()
         )
         try:
-            case.chart = self._shared.charts.load(job, self._shared.now())
+            supervisor.state = self._shared.state_store.load(job, self._shared.now())
         except Exception as error:
-            case.log(f"its budget of migrations counts as spent for an hour: {error}")
-            case.save_state(
-                HealingState(moves=[case.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
+            supervisor.log(f"its budget of migrations counts as spent for an hour: {error}")
+            supervisor.save_state(
+                HealingState(moves=[supervisor.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
             )
-        return case
+        return supervisor
 
-    async def _supervise(self, case: JobSupervisor) -> None:
-        recovering = AutoRecovery(case)
+    async def _supervise(self, supervisor: JobSupervisor) -> None:
+        recovery = AutoRecovery(supervisor)
         await asyncio.gather(
-            _repeat(case, recovering.poll, "node loss"),
-            _repeat(case, recovering.arm_lease, "lease"),
-            _repeat(case, AutoMigration(case).poll, "sick node"),
-            _repeat(case, partial(_send_events, case)),
+            _repeat(supervisor, recovery.poll, "node loss"),
+            _repeat(supervisor, recovery.arm_lease, "lease"),
+            _repeat(supervisor, AutoMigration(supervisor).poll, "sick node"),
+            _repeat(supervisor, partial(_send_events, supervisor)),
             return_exceptions=True,
         )
-        await _send_events(case)
-        await case.in_thread(case.examiner.close)
-        del self._shared.cases[case.job]
-        self._left = {*(self._left or ()), case.job}
+        await _send_events(supervisor)
+        await supervisor.in_thread(supervisor.checker.close)
+        del self._shared.supervisors[supervisor.job]
+        self._left = {*(self._left or ()), supervisor.job}
 
 
-async def _repeat(case: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
+async def _repeat(supervisor: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
     """Run `step` repeatedly while the job is supervised, and log its errors.
 
     :param why: the `why` of the error event that is sent when the step fails; empty sends none.
     """
-    failed_at = case.ticks
-    while case.open:
+    failed_at = supervisor.ticks
+    while supervisor.open:
         try:
             await step()
         except Exception as error:  # not even a defect may end the watch
-            if case.ticks - failed_at > HOUR:  # report it again
-                case.reset_log_topics(repr(step))
-            hold, failed_at = blocker_from_error(error), case.ticks
-            new = case.log_once(repr(step), f"healing is held up ({hold.code}): {hold.message}", hold.code)
-            if new and why and (case.whole or case.chart.watched is not None):
-                case.announce_error(why, hold, ())
+            if supervisor.ticks - failed_at > HOUR:  # report it again
+                supervisor.reset_log_topics(repr(step))
+            blocker, failed_at = blocker_from_error(error), supervisor.ticks
+            new = supervisor.log_once(
+                repr(step), f"healing is held up ({blocker.code}): {blocker.message}", blocker.code
+            )
+            if new and why and (supervisor.whole or supervisor.state.watched is not None):
+                supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
         await asyncio.sleep(_POLL_INTERVAL.total_seconds())
 
 
-async def _send_events(case: JobSupervisor) -> None:
-    while not case.events.empty():
-        await case.work.send_event(case.job, case.rules, *case.events.get_nowait())
+async def _send_events(supervisor: JobSupervisor) -> None:
+    while not supervisor.events.empty():
+        await supervisor.executor.send_event(
+            supervisor.job, supervisor.rules, *supervisor.events.get_nowait()
+        )

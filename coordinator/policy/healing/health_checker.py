@@ -58,7 +58,7 @@ class Liveness:
 class HealthReport:
     """The result of a health check of some nodes."""
 
-    symptoms: list[HealthIssue] = field(default_factory=list)
+    issues: list[HealthIssue] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     """Warnings about sensors that don't work."""
     unknown: set[str] = field(default_factory=set)
@@ -171,7 +171,7 @@ class HealthChecker:
                 if isinstance(answer, CwError)
                 else answer
             )
-            found.symptoms += issues_from_readings(
+            found.issues += issues_from_readings(
                 node, readings, rules, spare=node not in job.nodes, failed=failed
             )
             found.problems += [
@@ -186,7 +186,7 @@ class HealthChecker:
             except CwError as error:
                 found.problems.append(error.message)
             else:
-                found.symptoms += [
+                found.issues += [
                     HealthIssue(
                         node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}"
                     )

@@ -76,7 +76,7 @@ class GpuReading(BaseModel):
     """The lowest of the last three temperature readings, in °C."""
     no_temperature: bool = False
     slowdown: int = 0
-    """The temperature at which it throttles itself; 0 if unknown."""
+    """The temperature in °C at which the GPU throttles itself; 0 if unknown."""
     action: int = 0
     xids: list[int] = []
     """The Xid error codes of the last hour."""

@@ -38,13 +38,13 @@ class HealingStateStore:
         try:
             if document["schema"] != SCHEMA:
                 raise ValueError(f"its schema is {document['schema']}")
-            chart = TypeAdapter(HealingState).validate_python(document["chart"])
+            state = TypeAdapter(HealingState).validate_python(document["chart"])
             if document["boot"] == self._boot:
-                return chart
-            return chart.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
+                return state
+            return state.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
         except (KeyError, TypeError, ValueError) as error:
             raise StateDamagedError(path=path, why=str(error)) from error
 
-    def save(self, job: str, chart: HealingState, now: Instant) -> None:
-        document = {"schema": SCHEMA, "boot": self._boot, **now._asdict(), "chart": asdict(chart)}
+    def save(self, job: str, state: HealingState, now: Instant) -> None:
+        document = {"schema": SCHEMA, "boot": self._boot, **now._asdict(), "chart": asdict(state)}
         write_json(make_private_dir(self._folder) / f"{job}.json", document)

@@ -55,18 +55,20 @@ def _reasons(unfit: Mapping[str, str]) -> list[str]:
 class HealingContext:
     """The state that the supervisors of all jobs in a runner share."""
 
-    charts: HealingStateStore
-    tell: Callable[[str], None]
+    state_store: HealingStateStore
+    log: Callable[[str], None]
     now: Callable[[], Instant] = Instant.now
     on_healed: Callable[[], None] = lambda: None
-    cases: dict[str, JobSupervisor] = field(default_factory=dict)
+    supervisors: dict[str, JobSupervisor] = field(default_factory=dict)
     reserved: set[str] = field(default_factory=set)
     """The spare nodes that a recovery or migration in progress is about to use."""
     over: dict[str, ClusterJob] = field(default_factory=dict)
     """The records of jobs that have ended. Records are kept for ever, so the nodes are not asked about these
     again.
     """
-    unhurried: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES))
+    background_queries: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES)
+    )
     """Limits concurrent queries about jobs that are not known to run."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
@@ -78,10 +80,10 @@ class JobSupervisor:
 
     job: str
     rules: JobRules
-    work: CommandTaskExecutor
-    examiner: HealthChecker
+    executor: CommandTaskExecutor
+    checker: HealthChecker
     shared: HealingContext
-    chart: HealingState
+    state: HealingState
     open: bool = True
     """False once no such policy selects the job. A recovery or migration in progress still finishes."""
     nodes: Sequence[str] = ()
@@ -91,17 +93,17 @@ class JobSupervisor:
     queued_at: float | None = None
     """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
-    symptoms: Sequence[HealthIssue] = ()
+    issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
     healed: tuple[int, float] | None = None
     """The job's incarnation after the last recovery or migration, and when that was, on the
     monotonic clock.
     """
     failed_on: dict[str, float] = field(default_factory=dict)
-    """When an attempt with each spare last failed."""
+    """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
     """Events for hooks and the webhook. They are queued so that sending them never delays a recovery."""
-    _said: dict[str, object] = field(default_factory=dict)
+    _logged: dict[str, object] = field(default_factory=dict)
     _named: list[HealthIssue] = field(default_factory=list)
 
     @property
@@ -117,41 +119,41 @@ class JobSupervisor:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
 
-    def save_state(self, chart: HealingState) -> bool:
+    def save_state(self, state: HealingState) -> bool:
         """Replace the job's healing state and save it. Return whether it is on disk."""
-        if chart != self.chart or "chart" in self._said:
-            self.chart = chart
+        if state != self.state or "save" in self._logged:
+            self.state = state
             try:
-                self.shared.charts.save(self.job, chart, self.shared.now())
+                self.shared.state_store.save(self.job, state, self.shared.now())
             except (CwError, OSError) as error:
-                self.log_once("chart", f"its recoveries and migrations can't be recorded: {error}")
+                self.log_once("save", f"its recoveries and migrations can't be recorded: {error}")
                 return False
-            self.reset_log_topics("chart")
+            self.reset_log_topics("save")
         return True
 
     def log(self, line: str) -> None:
-        self.shared.tell(f"{self.job}: {line}")
+        self.shared.log(f"{self.job}: {line}")
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
         """Log a line unless the last one on this topic had the same `gist`. Return whether it was logged."""
-        if new := self._said.get(topic) != (gist or line):
-            self._said[topic] = gist or line
+        if new := self._logged.get(topic) != (gist or line):
+            self._logged[topic] = gist or line
             self.log(line)
         return new
 
     def reset_log_topics(self, *topics: str) -> None:
         for topic in topics:
-            self._said.pop(topic, None)
+            self._logged.pop(topic, None)
 
-    def alert(self, why: str, what: str, hold: Blocker, evidence: Sequence[str]) -> None:
+    def alert(self, why: str, what: str, blocker: Blocker, evidence: Sequence[str]) -> None:
         """Log a failure or refusal and send it to hooks and the webhook, unless it repeats the
         previous one.
         """
-        if self.log_once(why, f"{what} ({hold.code}): {hold.message}", hold.code):
-            self.announce_error(why, hold, evidence)
+        if self.log_once(why, f"{what} ({blocker.code}): {blocker.message}", blocker.code):
+            self.announce_error(why, blocker, evidence)
 
-    def announce_error(self, why: str, hold: Blocker, evidence: Sequence[str]) -> None:
-        more = {"code": hold.code, "message": hold.message, "evidence": list(evidence)}
+    def announce_error(self, why: str, blocker: Blocker, evidence: Sequence[str]) -> None:
+        more = {"code": blocker.code, "message": blocker.message, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, more))
 
     def note_healed(self, job: ClusterJob) -> None:
@@ -163,32 +165,34 @@ class JobSupervisor:
         for note in report.get("notes", ()):
             self.log(f"note: {note}")
         self.events.put_nowait(("healed", why, {"evidence": list(evidence), command: report}))
-        if job := self.examiner.find_job(self.job):
+        if job := self.checker.find_job(self.job):
             self.note_healed(job)
             if self.rules.recover:  # the next node may die before we look again
                 self.save_state(
-                    decisions.note_all_running(self.chart, job.incarnation, self.rules.recover, self.ticks)
+                    decisions.note_all_running(self.state, job.incarnation, self.rules.recover, self.ticks)
                 )
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
         """Check nodes for all health signals but `slow`. While the health command fails, its last answer
         applies.
         """
-        found = await self.in_thread(self.examiner.check_health, job, nodes, rules)
+        found = await self.in_thread(self.checker.check_health, job, nodes, rules)
         if rules.command and nodes:
-            ended = await self.work.run_hook(rules.command, self.rules, {"job": job.id, "nodes": list(nodes)})
+            ended = await self.executor.run_hook(
+                rules.command, self.rules, {"job": job.id, "nodes": list(nodes)}
+            )
             if ended.code or ended.timed_out:
                 found.problems.append(f"the health command failed ({ended.error}): {ended.message}")
             else:
-                others = [symptom for symptom in self._named if symptom.node not in nodes]
+                others = [issue for issue in self._named if issue.node not in nodes]
                 self._named = [*others, *issues_from_command(ended.printed, set(nodes))]
                 found.problems += misspelled_node_warnings(ended.printed, set(nodes))
-            found.symptoms += [symptom for symptom in self._named if symptom.node in nodes]
+            found.issues += [issue for issue in self._named if issue.node in nodes]
         return found
 
     async def check_spares(self, job: ClusterJob) -> None:
         try:
-            mistakes = await self.in_thread(self.examiner.check_spares, job, self.rules.spares)
+            mistakes = await self.in_thread(self.checker.check_spares, job, self.rules.spares)
         except CwError as error:
             mistakes = [blocker_from_error(error).message]
         if mistakes:
@@ -203,26 +207,28 @@ class JobSupervisor:
         The caller must :meth:`reserve` them before its next `await`.
         """
         named, asked = self.rules.spares, self.ticks
-        idle = await self.in_thread(self.examiner.idle_nodes, job, named)
+        idle = await self.in_thread(self.checker.idle_nodes, job, named)
         unfit = {node: "is busy, silent or not in the cluster" for node in named if node not in idle}
-        for case in self.shared.cases.values():
-            left = decisions.quarantined_nodes(case.chart, self.ticks)
+        for supervisor in self.shared.supervisors.values():
+            left = decisions.quarantined_nodes(supervisor.state, self.ticks)
             unfit |= dict.fromkeys(sorted(left), "was left as sick within the hour")
         if self.rules.migrate:
             found = await self.check_health(
                 job, [node for node in idle if node not in unfit], self.rules.migrate
             )
             unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")
-            unfit |= {symptom.node: f"is sick: {symptom.evidence}" for symptom in found.symptoms}
+            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in found.issues}
         async with self.shared.choosing:
             unfit |= dict.fromkeys(sorted(self.shared.reserved), "is about to get a job")
-            for case in self.shared.cases.values():
-                if case._needs_nodes(asked):
-                    unfit |= {node: f"belongs to job {case.job}" for node in case.nodes if node in idle}
+            for supervisor in self.shared.supervisors.values():
+                if supervisor._needs_nodes(asked):
+                    unfit |= {
+                        node: f"belongs to job {supervisor.job}" for node in supervisor.nodes if node in idle
+                    }
             healthy = sorted((n for n in idle if n not in unfit), key=lambda n: self.failed_on.get(n, 0.0))
             try:
                 chosen, out = await self.in_thread(
-                    self.examiner.choose_spares, job, count, healthy, named=bool(named)
+                    self.checker.choose_spares, job, count, healthy, named=bool(named)
                 )
             except CwError as error:
                 return [], Blocker(
@@ -242,7 +248,7 @@ class JobSupervisor:
         `since`.
         """
         arrived = self.healed is not None and self.healed[1] >= since
-        return self.acting > 0 or arrived or decisions.reserves_nodes(self.chart, self.ticks)
+        return self.acting > 0 or arrived or decisions.reserves_nodes(self.state, self.ticks)
 
     @contextmanager
     def reserve(self, spares: Collection[str]) -> Iterator[None]:

@@ -28,7 +28,7 @@ EndedJobs = Mapping[str, ClusterJob]
 def running_jobs(
     settings: Settings,
     now: Instant,
-    tell: Log,
+    log: Log,
     ends: AllocationEndTimes,
     pods: PodTracker | None = None,
     takes: RecoverableTakes | None = None,
@@ -36,15 +36,15 @@ def running_jobs(
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from here.
 
-    :param tell: called with the problem of any one job; the search continues.
+    :param log: called with the problem of any one job; the search continues.
     :param pods: remembers the API server's answers between calls.
     :param takes: knows which snapshots are only in the caches.
     """
     found = [
-        *_local_jobs(JobStore(settings.state_dir), tell),
-        *_cluster_jobs(settings, now, tell, takes, over or {}),
+        *_local_jobs(JobStore(settings.state_dir), log),
+        *_cluster_jobs(settings, now, log, takes, over or {}),
     ]
-    found = (pods or PodTracker()).annotate(found, tell)
+    found = (pods or PodTracker()).annotate(found, log)
     return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
 
 
@@ -74,21 +74,21 @@ def _namespace(owner: str) -> str:
     return name if kind == "kubernetes" else ""
 
 
-def _local_jobs(store: JobStore, tell: Log) -> Iterator[RunningJob]:
-    for view in store.all_running(tell):
+def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
+    for view in store.all_running(log):
         record = view.record
         if view.state is JobState.RUNNING:
-            with isolate_job_errors(record.id, tell):
+            with isolate_job_errors(record.id, log):
                 begun = record.init_starttime / _TICKS  # since boot, see proc(5)
                 job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
                 yield sanitize_job(replace(job, namespace=_namespace(record.owner), owner=owner_of(record)))
 
 
 def _cluster_jobs(
-    settings: Settings, now: Instant, tell: Log, takes: RecoverableTakes | None, over: EndedJobs
+    settings: Settings, now: Instant, log: Log, takes: RecoverableTakes | None, over: EndedJobs
 ) -> Iterator[RunningJob]:
     jobs = ClusterJobStore(settings.state_dir)
-    known = [job for job in jobs.active(tell) if over.get(job.id) != job]
+    known = [job for job in jobs.active(log) if over.get(job.id) != job]
     if settings.cluster is None or not known:
         return
     # gRPC takes as much memory as all the rest of a runner.
@@ -97,8 +97,8 @@ def _cluster_jobs(
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
-        with isolate_job_errors(job.id, tell):
-            if not may_run(jobs, job, cluster, tell):
+        with isolate_job_errors(job.id, log):
+            if not may_run(jobs, job, cluster, log):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.

@@ -18,13 +18,13 @@ _LONGEST = 300
 
 
 @contextmanager
-def isolate_job_errors(job: str, tell: Callable[[str], None]) -> Iterator[None]:
+def isolate_job_errors(job: str, log: Callable[[str], None]) -> Iterator[None]:
     """Log any exception of the block as an error of this job, and continue."""
     try:
         yield
     except Exception as error:
         why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
-        tell(f"job {job}: {why[:_LONGEST]}")
+        log(f"job {job}: {why[:_LONGEST]}")
 
 
 def sanitize_job(job: RunningJob) -> RunningJob:

@@ -31,18 +31,18 @@ class PodTracker:
         self._drains: dict[str, frozenset[str]] = {}
         """The drain taints of each node; the node that was read longest ago is first."""
 
-    def annotate(self, jobs: Sequence[RunningJob], tell: Callable[[str], None]) -> list[RunningJob]:
+    def annotate(self, jobs: Sequence[RunningJob], log: Callable[[str], None]) -> list[RunningJob]:
         """Return the jobs with `pod` and `notices` filled in. Sends no request if no job runs in a pod."""
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:
-                self._refresh(api := self._api(), tell)
+                self._refresh(api := self._api(), log)
                 self._read_taints(api, {node for job in jobs for node in self._nodes(job)})
             except CwError as error:
-                tell(str(error))
+                log(str(error))
         return [self._annotated(job) for job in jobs]
 
-    def _refresh(self, api: KubernetesApi, tell: Callable[[str], None]) -> None:
+    def _refresh(self, api: KubernetesApi, log: Callable[[str], None]) -> None:
         failed = []
         for path, known in self._pods.items():
             # After `kubectl delete --force` a pod is gone before its processes are.
@@ -60,7 +60,7 @@ class PodTracker:
         )
         self._cordoned = cordoned or set()
         if failed:
-            tell(str(failed[0]))
+            log(str(failed[0]))
 
     def _read_taints(self, api: KubernetesApi, nodes: set[str]) -> None:
         known = {node: drains for node, drains in self._drains.items() if node in nodes}

@@ -1,4 +1,4 @@
-"""When each job's newest recoverable snapshot was taken, from the records of this machine's takes."""
+"""Finds when each job's newest recoverable snapshot was taken, from the records of this machine's takes."""
 
 from __future__ import annotations
 

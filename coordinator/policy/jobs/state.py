@@ -27,10 +27,10 @@ from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, r
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
-"""The pseudo job name of the repository; no real job can have it."""
+"""The job id under which the state of the repository's prunes is saved. No real job can have it."""
 _KEPT = timedelta(days=180)
 _MEDIAN_TAKES = 5
-"""How many takes the median covers."""
+"""How many of the latest takes are used for the median pause and time until durable."""
 
 
 class PolicyTask(Enum):
@@ -40,7 +40,7 @@ class PolicyTask(Enum):
     VERIFY = "verify"
     DRILL = "drill"
     PRUNE = "prune"
-    """Applies to the repository, not to a job."""
+    """A prune of the repository. Unlike the other tasks, it belongs to no job."""
 
 
 @dataclass(slots=True)
@@ -57,9 +57,9 @@ class JobStats:
     newest_at: float = 0.0
     """When the take of that snapshot began; 0 if there is none."""
     good: int = 0
-    """Takes that succeeded."""
+    """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
-    """Failed takes, verifications and drills, by error code."""
+    """The number of failed takes, verifications and drills, by error code."""
     failing: dict[str, str] = field(default_factory=dict)
     """The last error message of each task that is currently failing."""
     told: list[str] = field(default_factory=list)
@@ -74,7 +74,7 @@ class JobStats:
     stored_bytes: int = 0
     """Bytes stored by the last take, after deduplication and compression."""
     deleted: int = 0
-    """Snapshots that retention has deleted."""
+    """The number of snapshots that retention has deleted."""
     verified_at: float = 0.0
     drilled_at: float = 0.0
     """When a drill last succeeded. `verified_at` is the same for verifications."""
@@ -89,7 +89,9 @@ class JobStats:
 
     @property
     def safe_at(self) -> float:
-        """Return the time up to which the job's work is safe."""
+        """Return the time up to which the job's work would survive a failure: its newest snapshot, or its
+        start.
+        """
         return max(self.newest_at, self.begun_at)
 
     def measured(self) -> TakeTimes:
@@ -126,32 +128,32 @@ def read_stats(state_dir: Path, job: str) -> JobStats:
 
     :raises StateDamagedError: the document is unreadable.
     """
-    path, story = state_dir / "policy" / "jobs" / f"{job}.json", JobStats()
+    path, stats = state_dir / "policy" / "jobs" / f"{job}.json", JobStats()
     if (document := read_json(path)) is None:
-        return story
+        return stats
     try:
         if document["schema"] != SCHEMA:
             raise ValueError(f"its schema is {document['schema']}")
         for name in _STATS_FIELDS & set(document["story"]):
-            setattr(story, name, type(getattr(story, name))(document["story"][name]))
+            setattr(stats, name, type(getattr(stats, name))(document["story"][name]))
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=path, why=str(error)) from error
-    story.failing = {task: str(why) for task, why in story.failing.items()}
-    return story
+    stats.failing = {task: str(why) for task, why in stats.failing.items()}
+    return stats
 
 
 @dataclass(slots=True)
 class PolicyJobState:
     """The runner's saved state of one job: the last run of each task, and the statistics."""
 
-    pasts: dict[PolicyTask, LastRun] = field(default_factory=dict)
-    story: JobStats = field(default_factory=JobStats)
+    last_runs: dict[PolicyTask, LastRun] = field(default_factory=dict)
+    stats: JobStats = field(default_factory=JobStats)
 
     def for_owner(self, owner: str) -> PolicyJobState:
         """Return this state, or an empty one if the job's id has passed to another owner."""
-        memory = self if self.story.owner in ("", owner) else PolicyJobState()
-        memory.story.owner = owner
-        return memory
+        job_state = self if self.stats.owner in ("", owner) else PolicyJobState()
+        job_state.stats.owner = owner
+        return job_state
 
 
 @cache
@@ -186,7 +188,7 @@ class StateStore:
                 if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
                     path.unlink()
 
-    def save(self, job: str, memory: PolicyJobState, now: Instant) -> None:
+    def save(self, job: str, job_state: PolicyJobState, now: Instant) -> None:
         """Replace the document of a job."""
         document = {
             "schema": SCHEMA,
@@ -194,8 +196,8 @@ class StateStore:
             "boot": self._boot,
             "wall": now.wall,
             "ticks": now.ticks,
-            "runs": {task.value: past._asdict() for task, past in memory.pasts.items()},
-            "story": asdict(memory.story),
+            "runs": {task.value: last_run._asdict() for task, last_run in job_state.last_runs.items()},
+            "story": asdict(job_state.stats),
         }
         write_json(make_private_dir(self._folder) / f"{job}.json", document)
 
@@ -203,14 +205,14 @@ class StateStore:
         if document["schema"] != SCHEMA:
             raise ValueError(document["schema"])
         known = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
-        pasts, story = _types().validate_python((document["runs"], known))
-        counts = story.good, story.deleted, story.seen_bytes, story.stored_bytes, *story.failed.values()
-        if max(map(abs, [*counts, *(past.failures for past in pasts.values())])) > sys.maxsize:
+        last_runs, stats = _types().validate_python((document["runs"], known))
+        counts = stats.good, stats.deleted, stats.seen_bytes, stats.stored_bytes, *stats.failed.values()
+        if max(map(abs, [*counts, *(last_run.failures for last_run in last_runs.values())])) > sys.maxsize:
             raise ValueError("a count is too large for a metric")
-        "".join([*story.failed, *story.phases]).encode()  # labels of metrics must be UTF-8
+        "".join([*stats.failed, *stats.phases]).encode()  # labels of metrics must be UTF-8
         saved = Instant(document["wall"], document["ticks"])
-        for task, past in pasts.items():
+        for task, last_run in last_runs.items():
             if document["boot"] != self._boot:
-                past = due.after_boot(past, now, saved.wall_at(past.begun or saved.ticks))
-            pasts[task] = past if runs else due.after_runner_death(past, now)
-        return PolicyJobState(pasts, story)
+                last_run = due.after_boot(last_run, now, saved.wall_at(last_run.begun or saved.ticks))
+            last_runs[task] = last_run if runs else due.after_runner_death(last_run, now)
+        return PolicyJobState(last_runs, stats)

@@ -1,0 +1,3 @@
+"""Pure functions that compute when a job is due, from intervals, cron expressions and triggers. Start with
+`due`.
+"""

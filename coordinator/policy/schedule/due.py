@@ -1,4 +1,4 @@
-"""When a job is due to be taken. Pure.
+"""Computes when a job's next take, verification or drill is due. Pure.
 
 Intervals use the monotonic clock, so setting the time never repeats or skips a run. Cron times use the wall
 clock, and a cursor marks how far they are done:
@@ -137,13 +137,13 @@ class DueRun(NamedTuple):
     why: RunReason
 
 
-def urgent_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
+def urgent_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:
     """Return the take that is due before the job loses its node, or None if no such loss is expected."""
     if job.timing.never:
         return None
-    if past.noticed:
-        return DueRun(now.ticks if past.retry is None else past.retry, RunReason.NOTICE)
-    if job.limit is None or job.timing.before_limit is None or past.warned:
+    if last_run.noticed:
+        return DueRun(now.ticks if last_run.retry is None else last_run.retry, RunReason.NOTICE)
+    if job.limit is None or job.timing.before_limit is None or last_run.warned:
         return None
     limit = now.ticks_at(job.limit)
     ticks = limit - job.timing.before_limit
@@ -152,44 +152,44 @@ def urgent_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
     return DueRun(ticks, RunReason.TIME_LIMIT)
 
 
-def next_run(job: ScheduledJob, past: LastRun, now: Instant) -> DueRun | None:
+def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:
     """Return when the next run for a job is due and why, or None if none will be.
 
     Without failures, runs start at most one interval plus one run apart.
     """
     if job.timing.never:
         return None
-    last = urgent_run(job, past, now)
+    last = urgent_run(job, last_run, now)
     if last is not None and last.why is RunReason.NOTICE:
         return last
-    ticks = _by_schedule(job, past, now)
+    ticks = _by_schedule(job, last_run, now)
     found = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
-    if past.retry is not None and (found is None or past.retry < found.ticks):
-        found = DueRun(past.retry, RunReason.RETRY)
-    if job.healed is not None and (past.begun is None or past.begun < job.healed):
+    if last_run.retry is not None and (found is None or last_run.retry < found.ticks):
+        found = DueRun(last_run.retry, RunReason.RETRY)
+    if job.healed is not None and (last_run.begun is None or last_run.begun < job.healed):
         found = DueRun(job.healed, RunReason.HEALED)
     if last is not None and (found is None or last.ticks <= found.ticks):
         return last
     return found
 
 
-def _by_schedule(job: ScheduledJob, past: LastRun, now: Instant) -> float | None:
+def _by_schedule(job: ScheduledJob, last_run: LastRun, now: Instant) -> float | None:
     timing = job.timing
     if timing.cron is not None:
         spread = _jitter_offset(job)
         return max(
-            now.ticks_at(timing.cron.next_after(past.cursor) + spread),
+            now.ticks_at(timing.cron.next_after(last_run.cursor) + spread),
             job.begun + (timing.start_after or 0.0),
         )
     if timing.every is None:
         return None
-    if past.begun is None:
+    if last_run.begun is None:
         wait = timing.every if timing.start_after is None else timing.start_after
-        return max(job.begun + wait, past.seen) + _jitter_offset(job)
+        return max(job.begun + wait, last_run.seen) + _jitter_offset(job)
     intervals = 1
-    if not timing.queue and past.ended is not None:
-        intervals = max(1, math.ceil((past.ended - past.begun) / timing.every))
-    return past.begun + intervals * timing.every
+    if not timing.queue and last_run.ended is not None:
+        intervals = max(1, math.ceil((last_run.ended - last_run.begun) / timing.every))
+    return last_run.begun + intervals * timing.every
 
 
 def _jitter_offset(job: ScheduledJob) -> float:
@@ -199,22 +199,22 @@ def _jitter_offset(job: ScheduledJob) -> float:
     return crc32(job.job.encode()) / 2**32 * job.timing.jitter
 
 
-def begin_run(job: ScheduledJob, past: LastRun, why: RunReason, now: Instant) -> LastRun:
+def begin_run(job: ScheduledJob, last_run: LastRun, why: RunReason, now: Instant) -> LastRun:
     """Record the start of a run."""
-    return past._replace(
-        cursor=max(past.cursor, now.wall - _jitter_offset(job)),
+    return last_run._replace(
+        cursor=max(last_run.cursor, now.wall - _jitter_offset(job)),
         begun=now.ticks,
         ended=None,
         retry=None,
-        warned=past.warned or why is RunReason.TIME_LIMIT,
+        warned=last_run.warned or why is RunReason.TIME_LIMIT,
         noticed=why in URGENT_REASONS,  # until it has ended: its runner may die
-        tries=past.tries if why is RunReason.NOTICE else 0,
+        tries=last_run.tries if why is RunReason.NOTICE else 0,
     )
 
 
 def end_run(
     job: ScheduledJob,
-    past: LastRun,
+    last_run: LastRun,
     why: RunReason,
     outcome: RunOutcome,
     now: Instant,
@@ -224,10 +224,10 @@ def end_run(
 
     :param urgent_for: for a run before preemption or the time limit, the seconds since its first try began.
     """
-    cursor = past.cursor
+    cursor = last_run.cursor
     if not job.timing.queue:
         cursor = max(cursor, now.wall - _jitter_offset(job))
-    failures, retry = past.failures, None
+    failures, retry = last_run.failures, None
     if outcome is RunOutcome.GOOD:
         failures = 0
     elif outcome is RunOutcome.HARMED:
@@ -237,45 +237,45 @@ def end_run(
         retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LAST_RETRY)
     elif outcome is RunOutcome.BUSY:
         retry = now.ticks + _BUSY
-    noticed, tries = past.noticed, past.tries
+    noticed, tries = last_run.noticed, last_run.tries
     if why in URGENT_REASONS:
         tries += outcome is RunOutcome.FAILED
         quick = tries < _NOTICE_TRIES
         noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (quick or urgent_for < job.grace)
         retry = now.ticks + (_NOTICE_RETRY if quick else _BUSY) if noticed else retry
-    return past._replace(
+    return last_run._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )
 
 
-def after_clock_change(job: ScheduledJob, past: LastRun, now: Instant) -> LastRun:
+def after_clock_change(job: ScheduledJob, last_run: LastRun, now: Instant) -> LastRun:
     """Adjust a job's cron state after the wall clock was set, or may have been while no runner was active."""
     cron = job.timing.cron
-    if cron is None or past.noticed:
-        return past
-    first = cron.next_after(past.cursor)
-    period = max(first - past.cursor, cron.next_after(first) - first)
-    latest = (past.seen if past.begun is None else past.begun) + _LONGEST_GAP * period
-    return past._replace(
-        cursor=now.wall if past.cursor - now.wall > period else past.cursor,
-        retry=latest if past.retry is None else min(past.retry, latest),
+    if cron is None or last_run.noticed:
+        return last_run
+    first = cron.next_after(last_run.cursor)
+    period = max(first - last_run.cursor, cron.next_after(first) - first)
+    latest = (last_run.seen if last_run.begun is None else last_run.begun) + _LONGEST_GAP * period
+    return last_run._replace(
+        cursor=now.wall if last_run.cursor - now.wall > period else last_run.cursor,
+        retry=latest if last_run.retry is None else min(last_run.retry, latest),
     )
 
 
-def after_runner_death(past: LastRun, now: Instant) -> LastRun:
+def after_runner_death(last_run: LastRun, now: Instant) -> LastRun:
     """Schedule an immediate repeat of a run that the runner's death interrupted, since its outcome is
     unknown.
     """
-    if past.begun is None or past.ended is not None:
-        return past
-    return past._replace(ended=past.begun, retry=now.ticks)
+    if last_run.begun is None or last_run.ended is not None:
+        return last_run
+    return last_run._replace(ended=last_run.begun, retry=now.ticks)
 
 
-def after_boot(past: LastRun, now: Instant, wall: float) -> LastRun:
+def after_boot(last_run: LastRun, now: Instant, wall: float) -> LastRun:
     """Adjust the saved times after a reboot, which resets the monotonic clock.
 
     :param wall: when the last run began, by the wall clock.
     """
-    begun = None if past.begun is None else now.ticks - max(0.0, now.wall - wall)
-    ended = begun if past.ended is not None else None
-    return past._replace(seen=now.ticks, begun=begun, ended=ended, retry=None)
+    begun = None if last_run.begun is None else now.ticks - max(0.0, now.wall - wall)
+    ended = begun if last_run.ended is not None else None
+    return last_run._replace(seen=now.ticks, begun=begun, ended=ended, retry=None)

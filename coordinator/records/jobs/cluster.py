@@ -63,7 +63,7 @@ class ClusterJob:
     owner: str = ""
     """The job's owner (see :mod:`owners`); empty if it follows from `user`."""
     lease: float = 0
-    """The term of its lease in seconds; 0 if it has none (docs/internals/leases.md)."""
+    """The term of the job's lease in seconds; 0 if it has none (docs/internals/leases.md)."""
     stop_asked: bool = False
     """Whether `stop` has begun or `take --stop` has ended the job, so that it must not be recovered."""
     leaving: list[str] = field(default_factory=list)

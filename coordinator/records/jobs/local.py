@@ -103,12 +103,12 @@ class JobRecord:
 
     id: str
     incarnation: int
-    """0 as first started, one more after each restore or fresh start."""
+    """The incarnation's number: 0 for the first start, and one more after each restore or fresh start."""
     command: list[str]
     folder: str
     log: str
     status: str
-    """File that cw-init writes at the end of the job."""
+    """The file to which cw-init writes the job's exit status."""
     init: int
     init_starttime: int
     root: int
@@ -120,7 +120,7 @@ class JobRecord:
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     ends: float | None = None
-    """When its allocation ends, in seconds since 1970; None if its scheduler does not say."""
+    """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
     space: int = 0
     """The inode of the pid namespace in which `init` is valid; 0 in records of older versions."""
     inside: int = 0
@@ -153,7 +153,7 @@ class JobView:
 
     @property
     def runs(self) -> bool:
-        """Return whether it is running, even if not visible from here."""
+        """Return whether the job is running, even if its processes are not visible from here."""
         return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
 
     def require_visible(self) -> None:

@@ -40,10 +40,12 @@ def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
 
 
 def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
-    """Send SIGTERM to the job root, then SIGKILL after `grace`; without one, only SIGKILL. Its exit ends the
-    whole tree. Does nothing to an ended job.
+    """Stop a job: send SIGTERM to its root process, then SIGKILL after `grace`. With no grace, send only
+    SIGKILL.
 
-    :raises JobNotStoppedError: it still has not ended.
+    The root's exit ends the whole tree. Does nothing to a job that has ended.
+
+    :raises JobNotStoppedError: the job still has not ended.
     :raises JobOutOfSightError, PartOfJobError: it can't be stopped from here.
     """
     view = store.find(job)
@@ -87,7 +89,9 @@ def _has_remaining_processes(record: JobRecord) -> bool:
 
 
 def kill_root(record: JobRecord) -> None:
-    """SIGKILL the job root; cw-init writes its status and ends the rest."""
+    """Send SIGKILL to the job's root process. cw-init then writes the exit status and kills the other
+    processes.
+    """
     with suppress(ProcessLookupError, procfs.ProcessGoneError):
         os.kill(record.root_pid, signal.SIGKILL)
 

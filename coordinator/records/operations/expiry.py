@@ -20,7 +20,7 @@ MAX_JOBS = 1000
 _INDEX = "operations-index.json"
 _NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
 _STARTUP_GRACE = timedelta(minutes=1)
-"""A younger folder without a record belongs to an operation that is just starting."""
+"""A folder without a record that is younger than this belongs to an operation that is just starting."""
 
 
 class OperationSummary(NamedTuple):

@@ -92,7 +92,8 @@ class Operation:
 
 
 def open_log(path: Path) -> BinaryIO:
-    """Open a log that its writer may have replaced by anything.
+    """Open a log for reading, without following a link or blocking on a FIFO that its writer may have put
+    there.
 
     :raises OSError: it is not a regular file.
     """

@@ -19,9 +19,9 @@ _MAX_RECORDS = 200
 _MEDIAN_TAKES = 5
 """How many recent takes the median covers."""
 _LEAST_FOR_RATE = 64 << 20
-"""The smallest take that counts, in bytes. Fixed costs dominate smaller ones."""
+"""The smallest take from which throughput is estimated, in bytes. Fixed costs dominate smaller ones."""
 _LEAST_FOR_FACTOR = 3
-"""Fewer pauses than this prove nothing: each may have hit a busy moment."""
+"""How many measured pauses are needed to correct the prediction. A single one may have hit a busy moment."""
 _LARGEST_FACTOR = 2.0
 
 

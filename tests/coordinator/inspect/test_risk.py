@@ -28,7 +28,7 @@ def taken(ago, outcome="ok", kind="snapshot", **more):
     return TimelineEvent(f"s{ago}", kind, NOW - ago, outcome, **more)
 
 
-JOB = JobOverview("a", "running", NOW - 90000, story=story(), snapshots=[taken(100)])
+JOB = JobOverview("a", "running", NOW - 90000, stats=story(), snapshots=[taken(100)])
 AGAIN = {"incarnation": 1, "started": NOW - 50}
 
 
@@ -39,14 +39,14 @@ AGAIN = {"incarnation": 1, "started": NOW - 50}
         ({"snapshots": []}, "RISK", 90000, "no good"),
         ({"snapshots": None}, "RISK", None, "could not be read"),
         ({"snapshots": [taken(700)]}, "RISK", 700, "overdue"),
-        ({"snapshots": [taken(700)], "story": story(jitter=99)}, "SAFE", 700, ""),
-        ({"snapshots": [taken(9000)], "story": story(cron="0 9 * * *")}, "SAFE", 9000, ""),
-        ({"snapshots": [taken(9000)], "story": story(cron="0 7 * * *")}, "RISK", 9000, "overdue"),
+        ({"snapshots": [taken(700)], "stats": story(jitter=99)}, "SAFE", 700, ""),
+        ({"snapshots": [taken(9000)], "stats": story(cron="0 9 * * *")}, "SAFE", 9000, ""),
+        ({"snapshots": [taken(9000)], "stats": story(cron="0 7 * * *")}, "RISK", 9000, "overdue"),
         ({"snapshots": [taken(300), taken(9, "marked bad")]}, "RISK", 300, "marked bad"),
         ({"snapshots": [taken(-900)]}, "RISK", None, "clock"),
         ({"operations": [taken(9, "died", "take")]}, "RISK", 100, "take failed"),
         ({"operations": [taken(200, "died", "take"), taken(9, "busy", "take")]}, "SAFE", 100, ""),
-        ({"story": JobStats()}, "WATCH", 100, "no schedule"),
+        ({"stats": JobStats()}, "WATCH", 100, "no schedule"),
         (AGAIN, "WATCH", 50, "first snapshot"),
         (AGAIN | {"restored_from": "s100"}, "SAFE", 50, ""),
         (AGAIN | {"restored_from": "deleted"}, "RISK", None, "gone"),

@@ -79,7 +79,7 @@ def test_waits_for_a_healthy_spare_and_does_not_go_back(tmp_path: Path) -> None:
         ward.sick = set(sick)
         ward.wait(times=3)
     assert ward.events() == ["no-spares", "healed", "no-spares"]
-    for evidence in ("c is sick: it flaps", "moving a -> c: a (nic): it flaps", "a was left as sick"):
+    for evidence in ("c is sick: it flaps", "migrating a -> c: a (nic): it flaps", "a was left as sick"):
         assert evidence in "\n".join(ward.log)
 
 
@@ -103,7 +103,7 @@ def test_a_fatal_fault_is_only_reported(ward: Ward, ended: bool) -> None:
 
 def test_a_slow_rank_moves_once_and_only_if_it_stays_slow(ward: Ward) -> None:
     slow = Straggler("rank", "b", 1)
-    for verdict in (
+    for straggler in (
         slow,
         slow,
         Straggler("none"),
@@ -114,7 +114,7 @@ def test_a_slow_rank_moves_once_and_only_if_it_stays_slow(ward: Ward) -> None:
         slow,
     ):
         assert not ward.commands
-        ward.verdict = verdict
+        ward.verdict = straggler
         ward.wait()
     assert ward.job.nodes == ["a", "c"]
     ward.verdict = Straggler("rank", "c", 1)
@@ -208,8 +208,8 @@ def test_mistakes_in_the_file(fields: str, complaint: str) -> None:
 @given(st.text())
 def test_whatever_a_health_command_prints(text: str) -> None:
     found = list(issues_from_command(f"{text}\n# n2\nn22\n n1 {text}", {"n1", "n2"}))
-    assert {symptom.node for symptom in found} == {"n1"}
-    assert all(symptom.evidence and symptom.evidence.isprintable() for symptom in found)
+    assert {issue.node for issue in found} == {"n1"}
+    assert all(issue.evidence and issue.evidence.isprintable() for issue in found)
 
 
 @pytest.mark.parametrize("seen", [True, False])
@@ -219,12 +219,12 @@ def test_a_move_that_waits_for_a_take(tmp_path: Path, seen: bool) -> None:
     ward.sick, ward.locked, ward.result = {"a"}, seen, "ok" if seen else "busy"
     ward.wait(times=3)
     assert sum("waits for a running take" in line for line in ward.log) == 1
-    assert (ward.commands, ward.events(), ward.case.defers_takes) == ([], [], True)
+    assert (ward.commands, ward.events(), ward.supervisor.defers_takes) == ([], [], True)
     ward.wait(times=9)
     assert ward.events() == ["busy"]
     ward.locked, ward.result = False, "ok"
     ward.wait(0.5 if seen else 60)
-    assert (ward.events(), ward.case.defers_takes) == (["healed"], False)
+    assert (ward.events(), ward.supervisor.defers_takes) == (["healed"], False)
 
 
 @pytest.mark.parametrize("change", [{"sick": set()}, {"sick": set("acdefghij")}, {"ended": True}])
@@ -233,7 +233,7 @@ def test_takes_go_on_when_no_move_waits(ward: Ward, change: dict[str, Any]) -> N
     ward.wait()
     vars(ward).update(change)
     ward.wait()
-    assert not ward.case.defers_takes
+    assert not ward.supervisor.defers_takes
 
 
 @pytest.mark.parametrize(
@@ -253,9 +253,9 @@ def test_a_list_of_sick_nodes_as_people_save_it(
         return CommandResult(0, {}, printed=saved.decode(errors="replace"))
 
     ward = Ward(tmp_path, "migrate: {on: [command], command: cat, per_hour: 0}")
-    ward.hook = hook  # type: ignore[attr-defined]
+    ward.run_hook = hook  # type: ignore[attr-defined]
     ward.wait()
-    assert [str(symptom) for symptom in ward.case.symptoms] == ["b (command): fan"] * sick
+    assert [str(issue) for issue in ward.supervisor.issues] == ["b (command): fan"] * sick
     assert ("does not name b" in ward.log[-1]) == warned
 
 
@@ -282,7 +282,7 @@ def test_a_recovery_that_outlives_its_runner_is_followed_by_a_take(ward: Ward) -
     ward.wait()
     ward.job = replace(ward.job, nodes=["a", "c"], incarnation=1)
     ward.wait()
-    assert ward.case.healed == (1, ward.now().ticks)
+    assert ward.supervisor.healed == (1, ward.now().ticks)
 
 
 @pytest.mark.parametrize("whole", [True, False])
@@ -290,17 +290,17 @@ def test_healing_that_is_held_up_is_announced(
     ward: Ward, whole: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unless the job is an old one."""
-    case, calls = ward.case, count()
-    case.whole, case.chart = whole, HealingState()
+    supervisor, calls = ward.supervisor, count()
+    supervisor.whole, supervisor.state = whole, HealingState()
 
     async def step() -> None:
-        case.open = (call := next(calls)) < 3
+        supervisor.open = (call := next(calls)) < 3
         ward.time += 4000 * (call == 3)
         raise NoClusterError
 
-    for name in ("_AFTER_ERROR", "_BEAT"):
+    for name in ("_AFTER_ERROR", "_POLL_INTERVAL"):
         monkeypatch.setattr(healer, name, timedelta())
-    asyncio.run(healer._repeat(case, step, "node loss"))
+    asyncio.run(healer._repeat(supervisor, step, "node loss"))
     assert ward.events() == ["no-cluster", "no-cluster"] * whole, "once, and again after a good hour"
 
 
@@ -308,7 +308,7 @@ def test_healing_that_is_held_up_is_announced(
 def test_a_job_that_has_ended_is_not_asked_for_ever(tmp_path: Path, seen_running: bool) -> None:
     ward, jobs, settings = Ward(tmp_path), ClusterJobStore(tmp_path), Settings(tmp_path)
     ward.wait(times=seen_running)
-    ward.ended, over = True, ward.case.shared.over
+    ward.ended, over = True, ward.supervisor.shared.over
     ward.wait(times=2)
     assert bool(over) != seen_running, "its nodes may yet tell why it ended"
     ward.wait(4000)
@@ -325,12 +325,12 @@ def test_a_tree_that_may_have_moved_has_not_ended(tmp_path: Path, verdict: str) 
     jobs, job = ClusterJobStore(tmp_path), ClusterJob("j", 0, ["a"], [], "")
     jobs.save(job)
     jobs.save_migration(OpenMigration("op", "j", "b", ["a", "b"], asdict(replace(job, nodes=["b"])), verdict))
-    examiner, killed = (
+    checker, killed = (
         HealthChecker(Settings(tmp_path), {}),
         wire.JobFacts(state=wire.JobFacts.ENDED, signal=9),
     )
-    examiner._clients = {"a": Mock(job=lambda *_: killed)}
-    assert examiner._poll_trees(job, timedelta()).ended == bool(verdict)
+    checker._clients = {"a": Mock(job=lambda *_: killed)}
+    assert checker._poll_trees(job, timedelta()).ended == bool(verdict)
 
 
 @pytest.mark.parametrize("loss", ["recover", "ignore"])

@@ -1,4 +1,4 @@
-"""From a node's sensors to symptoms, with stand-ins for NVML and InfiniBand's sysfs."""
+"""From a node's sensors to health issues, with stand-ins for NVML and InfiniBand's sysfs."""
 
 from __future__ import annotations
 

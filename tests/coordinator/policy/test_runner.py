@@ -79,7 +79,7 @@ class World(TaskExecutor):
         self.jobs.append(RunningJob(name, incarnation, 0.0))
 
     async def execute(
-        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, story: JobStats
+        self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         self.begun.append((job, why.value))
         if job in self.breaks:
@@ -90,24 +90,26 @@ class World(TaskExecutor):
         except asyncio.CancelledError:
             self.given_up.append(job)
             raise
-        story.record_take("S", 1.0, 0.1, 2.0)
+        stats.record_take("S", 1.0, 0.1, 2.0)
         return RunOutcome.GOOD
 
-    def find(self, now: Instant, tell: Callable[[str], None]) -> list[RunningJob]:
+    def find(self, now: Instant, log: Callable[[str], None]) -> list[RunningJob]:
         self.looks += 1
         for line in self.wrong:
-            tell(line)
+            log(line)
         return [*self.jobs]
 
-    def work(self, document: PolicyDocument) -> TaskExecutor:
+    def executor(self, document: PolicyDocument) -> TaskExecutor:
         if document.parallel == 7:
             raise UsageError(what="there is no store")
         return self
 
     def runner(self) -> PolicyRunner:
-        memory = StateStore(self.folder, "this boot")
-        around = RunnerDeps(self.find, self.work, memory, self.told.append, look=timedelta(milliseconds=20))
-        return PolicyRunner(self.file, around)
+        store = StateStore(self.folder, "this boot")
+        deps = RunnerDeps(
+            self.find, self.executor, store, self.told.append, poll_interval=timedelta(milliseconds=20)
+        )
+        return PolicyRunner(self.file, deps)
 
     async def until(self, condition: Callable[[], Any]) -> None:
         async with asyncio.timeout(30):
@@ -177,7 +179,7 @@ def test_what_it_remembers_survives_it(world: World) -> None:
             lambda: len(world.begun) == 2 and (world.folder / "policy" / "jobs" / "a.json").exists()
         )
         await world.until(
-            lambda: StateStore(world.folder, "this boot").load("a", Instant.now()).story.good == 1
+            lambda: StateStore(world.folder, "this boot").load("a", Instant.now()).stats.good == 1
         )
 
     world.run(first)
@@ -314,41 +316,41 @@ def test_there_is_one_runner(tmp_path: Path) -> None:
 
 
 def test_a_damaged_memory_counts_as_none(world: World) -> None:
-    memory = StateStore(world.folder, "boot")
-    memory.save("good", PolicyJobState(story=JobStats(good=3)), Instant.now())
+    store = StateStore(world.folder, "boot")
+    store.save("good", PolicyJobState(stats=JobStats(good=3)), Instant.now())
     for name, text in (("torn", "{"), ("other", '{"schema": "x"}'), ("list", "[]")):
         (world.folder / "policy" / "jobs" / f"{name}.json").write_text(text)
-    found = [memory.load(job, Instant.now()).story.good for job in ("good", "torn", "other", "list", "none")]
+    found = [store.load(job, Instant.now()).stats.good for job in ("good", "torn", "other", "list", "none")]
     assert found == [3, 0, 0, 0, 0]
 
 
 def test_jobs_that_are_gone_are_forgotten(world: World) -> None:
     """At once where they need memory, after half a year on the disk."""
     world.job("a")
-    memory = StateStore(world.folder, "this boot")
+    store = StateStore(world.folder, "this boot")
     for name, age in (("old", 200), ("young", 100)):
-        memory.save(name, PolicyJobState(), Instant.now())
+        store.save(name, PolicyJobState(), Instant.now())
         then = time.time() - timedelta(days=age).total_seconds()
         os.utime(world.folder / "policy" / "jobs" / f"{name}.json", (then, then))
 
     async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.told and "protected" in world.told[0])
-        assert set(runner._memories) == {"a"}
+        assert set(runner._job_states) == {"a"}
         world.jobs = []
-        await world.until(lambda: not runner._memories)
+        await world.until(lambda: not runner._job_states)
         world.job("a")
-        await world.until(lambda: runner._memories)
-        assert runner._memories["a"].story.good == 1
+        await world.until(lambda: runner._job_states)
+        assert runner._job_states["a"].stats.good == 1
 
     world.run(test)
     assert {path.stem for path in (world.folder / "policy" / "jobs").iterdir()} == {"a", "young"}
 
 
 def test_metrics(tmp_path: Path) -> None:
-    story = JobStats(policy="all", begun_at=50.0, failed={"store-full": 2})
-    story.record_take("S", 100.0, 0.25, 7.0)
+    stats = JobStats(policy="all", begun_at=50.0, failed={"store-full": 2})
+    stats.record_take("S", 100.0, 0.25, 7.0)
     metrics = PolicyMetrics(tmp_path / "x.prom")
-    metrics.update({"a": PolicyJobState(story=story), "ended": PolicyJobState()}, {"a"})
+    metrics.update({"a": PolicyJobState(stats=stats), "ended": PolicyJobState()}, {"a"})
     lines = (tmp_path / "x.prom").read_text().splitlines()
     assert 'cw_snapshot_safe_timestamp_seconds{job_id="a",policy="all"} 100.0' in lines
     assert 'cw_snapshot_failures_total{code="store-full",job_id="a",policy="all"} 2.0' in lines
@@ -361,7 +363,7 @@ def test_a_snapshot_that_is_only_in_the_caches(tmp_path: Path) -> None:
         (make_private_dir(tmp_path / "operations" / name) / "operation.json").write_text(json.dumps(record))
     (tmp_path / "operations/x-take-1/recoverable.json").write_text('{"snapshot": "S"}')
     metrics = PolicyMetrics(recoverable=RecoverableTakes(tmp_path).newest)
-    metrics.update({"a": PolicyJobState(story=JobStats(begun_at=50.0))}, {"a"})
+    metrics.update({"a": PolicyJobState(stats=JobStats(begun_at=50.0))}, {"a"})
     values = {sample.name: sample.value for family in metrics.collect() for sample in family.samples}
     assert [values[f"cw_snapshot_{level}_timestamp_seconds"] for level in ("safe", "recoverable")] == [
         50,
@@ -379,12 +381,12 @@ def test_a_recovery_from_the_caches_makes_nothing_durable(world: World, outcome:
 
     async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
-        before, looks = (story := runner._memories["a"].story).safe_at, world.looks
+        before, looks = (stats := runner._job_states["a"].stats).safe_at, world.looks
         world.jobs = [
             RunningJob("a", 1, 500.0, from_caches="S" in RecoverableTakes(world.folder).not_durable())
         ]
         await world.until(lambda: world.looks > looks + 2)
-        assert story.safe_at - before == pytest.approx(500 if outcome == "ok" else 0, abs=2)
+        assert stats.safe_at - before == pytest.approx(500 if outcome == "ok" else 0, abs=2)
 
     world.run(test)
 
@@ -393,21 +395,25 @@ def test_another_owners_snapshot_is_no_protection(world: World) -> None:
     world.jobs = [RunningJob("a", 0, 0.0, owner="uid:1")]
 
     async def test(runner: PolicyRunner) -> None:
-        await world.until(lambda: world.begun and runner._memories["a"].story.newest)
+        await world.until(lambda: world.begun and runner._job_states["a"].stats.newest)
         world.jobs, world.holds = [RunningJob("a", 1, 0.0, owner="uid:2")], {"a"}
         await world.until(lambda: len(world.begun) == 2)
-        story = runner._memories["a"].story
-        assert (story.owner, story.newest, story.good) == ("uid:2", "", 0)
+        stats = runner._job_states["a"].stats
+        assert (stats.owner, stats.newest, stats.good) == ("uid:2", "", 0)
 
     world.run(test)
 
 
 def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> None:
-    story = JobStats(failed={"x": 1}, phases={"pause": 1.0})
-    case = Ward(tmp_path).case
-    case.whole, case.symptoms, case.straggler = True, [HealthIssue("a", "nic", "flaps")], Straggler("none")
-    metrics = PolicyMetrics(cases=[case])
-    metrics.update({"a": PolicyJobState(story=story)}, {"a"})
+    stats = JobStats(failed={"x": 1}, phases={"pause": 1.0})
+    supervisor = Ward(tmp_path).supervisor
+    supervisor.whole, supervisor.issues, supervisor.straggler = (
+        True,
+        [HealthIssue("a", "nic", "flaps")],
+        Straggler("none"),
+    )
+    metrics = PolicyMetrics(supervisors=[supervisor])
+    metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}
     deploy = Path(__file__).parents[3] / "deploy"
     for name in ("prometheus-alerts.yaml", "grafana-dashboard.json"):

@@ -22,8 +22,8 @@ def neighbours(folder: Path, fields: str) -> tuple[Ward, Ward]:
     """Jobs on a, b and on c, d under one runner. To each, the other's nodes look idle."""
     first, second = Ward(folder, RECOVERS), Ward(folder / "other", fields)
     second.job = replace(second.job, id="k", nodes=["c", "d"])
-    second.case.job, second.case.shared = "k", first.case.shared
-    first.case.shared.cases["k"] = second.case
+    second.supervisor.job, second.supervisor.shared = "k", first.supervisor.shared
+    first.supervisor.shared.supervisors["k"] = second.supervisor
     first.wait()
     second.wait()
     return first, second
@@ -54,7 +54,7 @@ def test_a_spare_that_got_a_job_while_it_was_examined(tmp_path: Path) -> None:
         second.wait()
         return ["e", "f"]
 
-    first.idle, first.dead = idle, {"b"}  # type: ignore[assignment]
+    first.idle_nodes, first.dead = idle, {"b"}  # type: ignore[assignment]
     first.wait()
     assert (first.job.nodes, second.job.nodes) == (["a", "f"], ["c", "e"])
 
@@ -76,7 +76,7 @@ def examined(folder: Path, fields: str, **keys: Any) -> Ward:
     cluster = {"schema": SCHEMA, "nodes": dict.fromkeys("abcd", "127.0.0.1:1"), **files, **keys}
     (folder / "cluster.json").write_text(json.dumps(cluster))
     ward, real = Ward(folder, fields), HealthChecker(Settings(folder, cluster=folder / "cluster.json"), {})
-    ward.choose, ward.check_spares = real.choose_spares, real.check_spares  # type: ignore[assignment]
+    ward.choose_spares, ward.check_spares = real.choose_spares, real.check_spares  # type: ignore[assignment]
     ward.wait(times=2)
     return ward
 

@@ -85,8 +85,8 @@ def test_one_that_talks_much_fills_no_memory() -> None:
         "for _ in range(400): os.write(1, b'x' * (1 << 20)); os.write(2, b'y' * (1 << 16))\n"
         "sys.exit('why')"
     )
-    assert done.complaint.endswith("ywhy\n")
-    assert len(done.complaint) == 2000
+    assert done.stderr_tail.endswith("ywhy\n")
+    assert len(done.stderr_tail) == 2000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 200 << 10, "KiB"
 
 

@@ -46,10 +46,10 @@ class Bench:
         self.given: list[Mapping[str, Any] | None] = []
         self.limits: list[tuple[timedelta, str | None]] = []
         self.ends: dict[str, CommandResult] = {}
-        self.story = JobStats()
+        self.stats = JobStats()
         monkeypatch.setattr(subprocesses, "run", self._run)
         settings = Settings(Path("/state"), repository="/r", max_pause=timedelta(seconds=7))
-        self._work = CommandTaskExecutor(settings, None, self.told.append)
+        self._executor = CommandTaskExecutor(settings, None, self.told.append)
 
     async def _run(
         self,
@@ -71,7 +71,7 @@ class Bench:
     def do(
         self, task: PolicyTask = PolicyTask.TAKE, why: RunReason = RunReason.SCHEDULE, **words: Any
     ) -> RunOutcome:
-        return asyncio.run(self._work.execute(task, "a", rules(**words), why, self.story))
+        return asyncio.run(self._executor.execute(task, "a", rules(**words), why, self.stats))
 
 
 def rules(**words: Any) -> JobRules:
@@ -119,7 +119,7 @@ def test_a_take(bench: Bench) -> None:
     assert (bench.given[2]["event"], bench.given[2]["take"]) == ("after", TOOK)
     assert bench.given[3] is not None
     assert bench.given[3]["retention"]["keep_within"] == 7200
-    assert (bench.story.newest, bench.story.pauses, bench.story.stored_bytes) == ("S", [0.1], 3)
+    assert (bench.stats.newest, bench.stats.pauses, bench.stats.stored_bytes) == ("S", [0.1], 3)
 
 
 def test_a_take_of_a_job_on_gpus(bench: Bench) -> None:
@@ -147,7 +147,7 @@ def test_takes_that_fail(bench: Bench, ended: CommandResult, outcome: RunOutcome
     assert bench.do(hooks={"on_error": ["cry"]}) is outcome
     failed = outcome in (RunOutcome.FAILED, RunOutcome.HARMED)
     assert (("/bin/sh", "-c", "cry") in bench.ran) is failed
-    assert bench.story.failed == ({ended.error: 1} if failed else {})
+    assert bench.stats.failed == ({ended.error: 1} if failed else {})
     assert len(bench.told) == 1
 
 
@@ -198,16 +198,16 @@ def test_looking_after_snapshots(bench: Bench) -> None:
     del bench.ends["verify"]
     assert bench.do(PolicyTask.VERIFY, **words) is RunOutcome.GOOD
     assert bench.ran[-1][:5] == ("verify", "latest:a", "--json", "--sample", "0.05")
-    bench.story.owner = "uid:7"
+    bench.stats.owner = "uid:7"
     assert bench.do(PolicyTask.DRILL, **words) is RunOutcome.GOOD
     assert bench.ran[-1] == ("drill", "latest:a@uid:7", "--json", "--for", "3.000000")
     bench.ends["drill"] = refused("no-room-for-drill", 3)
     assert bench.do(PolicyTask.DRILL, **words) is RunOutcome.FAILED
-    assert bench.story.failed == {"no-room-for-drill": 1}, "that says nothing about the snapshot"
-    bench.story.failed.clear()
+    assert bench.stats.failed == {"no-room-for-drill": 1}, "that says nothing about the snapshot"
+    bench.stats.failed.clear()
     bench.ends["drill"] = refused("no-progress")
     assert bench.do(PolicyTask.DRILL, **words) is RunOutcome.FAILED
-    assert bench.story.failed == {"drill-failed": 1}
+    assert bench.stats.failed == {"drill-failed": 1}
 
 
 def test_pruning(bench: Bench) -> None:
@@ -217,7 +217,7 @@ def test_pruning(bench: Bench) -> None:
     assert "1.5 GiB freed" in bench.told[0]
     bench.ends["repo"] = CommandResult(7, {"problems": ["a pack is damaged"]})
     assert bench.do(PolicyTask.PRUNE) is RunOutcome.FAILED
-    assert bench.story.message == "prune: a pack is damaged"
+    assert bench.stats.message == "prune: a pack is damaged"
 
 
 WEBHOOK = "cw_snapshot.coordinator.policy.webhook"
@@ -270,20 +270,20 @@ def test_takes_that_fail_are_told_whatever_else_does(bench: Bench) -> None:
     bench.ends["take"] = refused("x")
     bench.do(**words)
     assert told(bench) == [("error", "verify"), ("error", "schedule")]
-    assert bench.story.message == "retention: why; pid 7; verify: a chunk is damaged; take: why; pid 7"
+    assert bench.stats.message == "retention: why; pid 7; verify: a chunk is damaged; take: why; pid 7"
     bench.ends = {"take": CommandResult(0, TOOK), "verify": CommandResult(0, {"snapshot": "S"})}
     bench.do(**words)
     assert told(bench) == [("recovered", "schedule"), ("recovered", "retention")]
     bench.do(PolicyTask.VERIFY, **words)
     assert told(bench) == [("recovered", "verify")]
-    assert not bench.story.message
+    assert not bench.stats.message
 
 
 def test_a_damaged_snapshot_protects_nothing(bench: Bench) -> None:
     """What is safe is what the newest snapshot holds that is good."""
     bench.ends["take"] = CommandResult(0, {**TOOK, "snapshot": "20260102T000000Z-00000000"})
     bench.do()
-    bench.story.begun_at = 1000.0
+    bench.stats.begun_at = 1000.0
     words = {"verify": {"every": "1d"}, "drill": {"every": "1d"}}
     for away in (
         refused("store-unreachable", 8),
@@ -293,16 +293,16 @@ def test_a_damaged_snapshot_protects_nothing(bench: Bench) -> None:
         bench.ends["verify"] = away
         bench.do(PolicyTask.VERIFY, **words)
     said = {"store-unreachable": 1, "repository-not-found": 1, "timeout": 1}
-    assert bench.story.failed == said, "nothing about the snapshot"
-    assert bench.story.safe_at > 1000
+    assert bench.stats.failed == said, "nothing about the snapshot"
+    assert bench.stats.safe_at > 1000
     bench.ends["verify"] = CommandResult(
         7, {"snapshot": "20260102T000000Z-00000000", "problems": ["damaged"]}
     )
     bench.do(PolicyTask.VERIFY, **words)
-    assert bench.story.safe_at == 1000
+    assert bench.stats.safe_at == 1000
     bench.ends["verify"] = CommandResult(0, {"snapshot": "20260101T000000Z-00000000"})
     bench.do(PolicyTask.VERIFY, **words)
-    assert bench.story.safe_at == datetime(2026, 1, 1, tzinfo=UTC).timestamp()
+    assert bench.stats.safe_at == datetime(2026, 1, 1, tzinfo=UTC).timestamp()
 
 
 @contextmanager

@@ -140,10 +140,10 @@ def test_in_the_hour_that_comes_twice() -> None:
 
 def test_what_was_missed_is_made_up_for_once() -> None:
     hourly = ScheduledJob("a", 0, 0.0, JobTiming(cron=Cron("0 * * * *")))
-    past = LastRun(0, BEGIN, 0.0, begun=0.0, ended=1.0)
+    last_run = LastRun(0, BEGIN, 0.0, begun=0.0, ended=1.0)
     now = Instant(BEGIN + 5.5 * HOUR, 5.5 * HOUR)
     table = Timetable(1)
-    table.set_jobs({"a": hourly}, {"a": past}, now)
+    table.set_jobs({"a": hourly}, {"a": last_run}, now)
     assert [start.job for start in table.start_due(now)] == ["a"]
     table.finish_run("a", RunOutcome.GOOD, now)
     assert table.start_due(now) == []
@@ -239,7 +239,7 @@ def test_jobs_come_and_go() -> None:
     assert len(world.table.running) == 2
     world.until(400)
     assert [(t, job) for t, _, job, _ in world.runs[2:]] == [(218.0, "job-1"), (318.0, "job-1")]
-    assert set(world.table.pasts) == {"job-1"}
+    assert set(world.table.last_runs) == {"job-1"}
 
 
 def test_a_policy_that_is_paused() -> None:
@@ -278,7 +278,7 @@ def test_a_notice_outlives_the_runner() -> None:
     assert [start.why for start in table.start_due(now)] == [RunReason.NOTICE]
     later = Instant(BEGIN + 5, 15.0)
     successor = Timetable(1)
-    successor.set_jobs({"a": job}, {"a": after_runner_death(table.pasts["a"], later)}, later)
+    successor.set_jobs({"a": job}, {"a": after_runner_death(table.last_runs["a"], later)}, later)
     assert [start.why for start in successor.start_due(later)] == [RunReason.NOTICE]
     successor.finish_run("a", RunOutcome.GOOD, later)
     assert successor.next_wakeup() is None
@@ -286,12 +286,12 @@ def test_a_notice_outlives_the_runner() -> None:
 
 def test_after_the_machine_was_started_anew() -> None:
     """An interval goes on across a boot, as far as the wall's clock can tell."""
-    past = after_boot(
+    last_run = after_boot(
         LastRun(0, BEGIN, 900_000.0, begun=900_000.0, ended=900_100.0), Instant(BEGIN + 600, 60.0), BEGIN
     )
     table = Timetable(1)
     table.set_jobs(
-        {"a": ScheduledJob("a", 0, -1e6, JobTiming(every=HOUR))}, {"a": past}, Instant(BEGIN + 600, 60.0)
+        {"a": ScheduledJob("a", 0, -1e6, JobTiming(every=HOUR))}, {"a": last_run}, Instant(BEGIN + 600, 60.0)
     )
     assert table.next_wakeup() == 60.0 + HOUR - 600
 

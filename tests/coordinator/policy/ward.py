@@ -1,4 +1,4 @@
-"""One job under a policy that heals, with made-up nodes, commands and time, and a real chart on disk."""
+"""One job under a policy that heals, with made-up nodes, commands and time, and its real state file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RunnerKilledError(Exception):
 
 
 class Ward:
-    """Plays the examiner and the work."""
+    """Plays the health checker and the task executor."""
 
     def __init__(
         self, folder: Path, fields: str = "on_node_loss: recover, migrate: {on: [nic, slow]}"
@@ -66,10 +66,10 @@ class Ward:
             HealingContext(HealingStateStore(self.folder, str(self.booted)), self.log.append, self.now),
             cast(Any, self),
         )
-        self.case = shared.cases["j"] = JobSupervisor(
-            "j", self.rules, us, us, shared, shared.charts.load("j", self.now())
+        self.supervisor = shared.supervisors["j"] = JobSupervisor(
+            "j", self.rules, us, us, shared, shared.state_store.load("j", self.now())
         )
-        self._parts = AutoRecovery(self.case), AutoMigration(self.case)
+        self._parts = AutoRecovery(self.supervisor), AutoMigration(self.supervisor)
 
     def wait(self, seconds: float = 100, times: int = 1) -> None:
         async def look() -> None:
@@ -84,7 +84,7 @@ class Ward:
             asyncio.run(look())
 
     def events(self) -> list[str]:
-        found = [self.case.events.get_nowait() for _ in range(self.case.events.qsize())]
+        found = [self.supervisor.events.get_nowait() for _ in range(self.supervisor.events.qsize())]
         return [more.get("code", event) for event, _, more in found]
 
     async def run_command(self, words: Sequence[str], _: JobRules) -> CommandResult:
@@ -97,7 +97,7 @@ class Ward:
         if self.result != "ok":
             return CommandResult(3, {"code": self.result})
         recovers = words[0] == "recover"
-        old = self.silent(self.job) if recovers else words[3].split(",")
+        old = self.silent_nodes(self.job) if recovers else words[3].split(",")
         if "--broken" in words:
             old += words[words.index("--broken") + 1].split(",")
             self.ended = self.failed = False
@@ -116,7 +116,7 @@ class Ward:
         return [node for node in job.nodes if node in self.dead]
 
     def liveness(self, job: ClusterJob) -> Liveness:
-        lost = self.silent(job)
+        lost = self.silent_nodes(job)
         return Liveness(lost=lost) if lost else Liveness(not self.ended, self.ended, self.failed)
 
     def check_health(

@@ -106,8 +106,8 @@ def test_the_other_jobs_are_taken_counted_and_shown(place: tuple[str, ...], valu
         world.file.write_text(POLICY)
 
         async def test(runner: PolicyRunner) -> None:
-            runner.around.find_jobs = partial(running_jobs, Settings(state), ends=AllocationEndTimes(ask))
-            runner.around.metrics = metrics.update
+            runner.deps.find_jobs = partial(running_jobs, Settings(state), ends=AllocationEndTimes(ask))
+            runner.deps.metrics = metrics.update
             for _ in range(3):
                 await runner._poll_once()
             runner._tables[PolicyTask.TAKE].notice(Instant.now())
