@@ -148,9 +148,7 @@ class _OverviewReader:
             elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
             else:
-                self._unread.append(
-                    f"job {job.id}: a migration is unfinished; `cw-snapshot migrate {job.id} --settle`"
-                )
+                self._unread.append(f"job {job.id}: a migration is unfinished; `cw-snapshot settle {job.id}`")
         else:
             view = self._store.find(job.id)
             record, failed = view.record, view.exit_code and not view.signal

@@ -31,7 +31,9 @@ for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
 """A shell script that cancels our request for nodes when we finish or die. Its process group holds only
 itself and salloc.
 """
-WITHOUT_SLURM = "To pass over Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with --to."
+WITHOUT_SLURM = (
+    "To bypass Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with `recover --spares` or `migrate --to`."
+)
 _FIXES = {
     "allocate failed: Requested operation not supported": (
         "add permit_job_expansion to SchedulerParameters in slurm.conf, or give jobs an idle node of their "
