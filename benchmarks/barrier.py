@@ -79,7 +79,7 @@ def one(cluster: Cluster, epoch: int) -> tuple[float, float, float]:
         assert barrier.outcome is BarrierOutcome.DONE, barrier.why
         links.finish(durable=True)
         assert not conductor.wait_for_participants(deadlines.GIVE_UP)
-    heard = list(done.facts[Phase.GO].values())
+    heard = list(done.by_phase[Phase.GO].values())
     told = min(times[Phase.STOP] for times in heard)
     begun = done.times[Phase.OPEN]
     return (

@@ -32,7 +32,9 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
 
 
 def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[str, ...]:
-    taken = commit.summary.get("take", {})
+    from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+
+    taken = summary_of(commit).get("take", {})
     pages = taken.get("pages", {})
     pause = taken.get("pause_seconds")
     marks = {"pinned": pinned, "bad": marked, "recoverable": draft}
@@ -43,7 +45,7 @@ def _row(commit: Commit, *, pinned: bool, marked: bool, draft: bool) -> tuple[st
         ", ".join(word for word, true in marks.items() if true) or "-",
         str(commit.incarnation),
         str(len(commit.nodes)),
-        str(commit.summary.get("processes", "?")),
+        str(summary_of(commit).get("processes", "?")),
         size_text(pages.get("seen_bytes", 0)),
         size_text(pages.get("stored_bytes", 0)),
         "stopped" if pause is None else f"{pause * 1e3:.0f} ms",

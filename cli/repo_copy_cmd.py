@@ -142,6 +142,7 @@ def copy_command(
     cw-snapshot repo copy --all --to-repo /mnt/backup
     """
     from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
+    from cw_snapshot.coordinator.protocol.messages.summary import summary_of
     from cw_snapshot.storage.write.copier import SnapshotCopier
     from cw_snapshot.storage.write.writer import WriteStats
 
@@ -177,7 +178,7 @@ def copy_command(
                     continue
                 _warn_of_name(target, commit.name)
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
-                total = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
+                total = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
                     outcomes.append(_CopyResult(ref, "copied", copier.copy(commit)))
             except IntegrityError as error:  # the others may be intact

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 import click
 
@@ -65,8 +64,9 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
 
     This machine's record is removed last, so that the command can be repeated.
     """
-    from cw_snapshot.coordinator.cluster.agents import answers_of, ask_all
+    from cw_snapshot.coordinator.cluster.agents import answers_of, ask_each
     from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
+    from cw_snapshot.coordinator.protocol.messages import topics
 
     jobs, cluster = context.store().cluster, context.cluster()
     with jobs.restart_lock(job), jobs.lock(job):
@@ -77,7 +77,9 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         except ClusterJobRunsError as error:
             raise removal.JobNotEndedError(job=job) from error
         with awake.connect(list(awake.nodes)) as clients:
-            answers = ask_all({n: partial(one.ask, "remove", {"job": job}) for n, one in clients.items()})
+            answers = ask_each(
+                topics.REMOVE, {n: (one, topics.RemoveQuestion(job=job)) for n, one in clients.items()}
+            )
         answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
         jobs.forget(job)
     if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:

@@ -58,7 +58,7 @@ def nodes_of(context: CommandContext, job: str) -> list[str]:
 
 def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
     from cw_snapshot.coordinator.cluster.interrupted_migration import settle
-    from cw_snapshot.coordinator.migration.migrate import refuse_if_waiting
+    from cw_snapshot.coordinator.migration.commit import refuse_if_waiting
 
     jobs = context.store().cluster
     with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):

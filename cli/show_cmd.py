@@ -99,6 +99,8 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
         _hide_net_key(document)
 
     def text() -> None:
+        from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+
         click.echo(f"{commit.snapshot} of job {commit.job}, incarnation {commit.incarnation}")
         click.echo(
             f"taken {commit.created:%Y-%m-%d %H:%M:%S} UTC"
@@ -106,7 +108,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
             + (", pinned" if pinned else "")
             + (", marked as bad: it is damaged, or could not be restored" if marked else "")
         )
-        for line in compared_lines(commit.summary.get("take", {}).get("compared", {})):
+        for line in compared_lines(summary_of(commit).get("take", {}).get("compared", {})):
             click.echo(line)
         for node, tree in trees.items():
             _print_tree(node, tree, environment=environment)

@@ -154,7 +154,8 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     rows = []
     for member, values in plan.nodes.items():
         p = values["predicted"]
-        sizes = (size_text(p[name]) for name in ("read_bytes", "extra_memory_bytes"))
+        assert p is not None, "a plan always predicts"
+        sizes = size_text(p["read_bytes"]), size_text(p["extra_memory_bytes"])
         pause, durable = seconds_text(p["pause_seconds"]), f"{p['durable_seconds']:.1f} s"
         rows.append([member, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)

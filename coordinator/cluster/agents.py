@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,6 +20,7 @@ import grpc
 
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
+from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
@@ -33,7 +35,9 @@ _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
 CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
-"""A paused job may be waiting for the other nodes' answers."""
+"""Timeout for asking about a migration. It is short, because a paused job may be waiting for the other nodes'
+answers.
+"""
 _WITNESSES = 5
 _channels = count()
 
@@ -49,7 +53,7 @@ class ClusterFileError(CwError):
 
 
 class NoClusterError(CwError):
-    """No cluster was named.
+    """This command needs a cluster file, and none is configured.
 
     Fix: set CW_SNAPSHOT_CLUSTER to a cluster file; `cw-snapshot lab up` prints a lab's.
     """
@@ -79,7 +83,7 @@ class NodeUnreachableError(CwError):
 
 
 class AgentTooOldError(CwError):
-    """The agent of node {node} is too old for this.
+    """The agent of node {node} is too old for this command.
 
     Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
@@ -96,11 +100,14 @@ class Cluster:
     """Name of each node, and HOST:PORT of its agent."""
     identity: TlsIdentity
     witnesses: Mapping[str, str] = field(default_factory=dict)
-    """The nodes that keep new leases, in the same form."""
+    """Name and HOST:PORT of the nodes that are the witnesses of new leases."""
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
-        """:raises ClusterFileError: it is not a valid cluster file."""
+        """Read a cluster file.
+
+        :raises ClusterFileError: it is not a valid cluster file.
+        """
         try:
             check_file(path)
             data: dict[str, Any] = read_cluster_file(path)
@@ -122,18 +129,21 @@ class Cluster:
         return cls(nodes, identity, {node: nodes[node] for node in witnesses})
 
     def only(self, nodes: Iterable[str]) -> Cluster:
-        """A subset of the cluster. Unknown nodes are ignored."""
+        """Return the cluster with only these nodes. Unknown names are ignored."""
         return replace(self, nodes={node: self.nodes[node] for node in nodes if node in self.nodes})
 
     def address(self, node: str) -> str:
-        """:raises NodeUnknownError: there is no such node."""
+        """Return HOST:PORT of a node's agent.
+
+        :raises NodeUnknownError: there is no such node.
+        """
         if node not in self.nodes:
             raise NodeUnknownError(node=node, nodes=", ".join(self.nodes))
         return self.nodes[node]
 
     @contextmanager
     def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
-        """Channels to the agents of some nodes."""
+        """Open a client for the agent of each of these nodes, and close them afterwards."""
         addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
         credentials = self.identity.client()
         clients = {node: AgentClient(node, address, credentials) for node, address in addresses.items()}
@@ -144,7 +154,7 @@ class Cluster:
 
 
 class AgentClient:
-    """The agent of one node."""
+    """Calls the agent of one node over gRPC."""
 
     def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
         self.node = node
@@ -157,7 +167,10 @@ class AgentClient:
         self.channel = wait_for(_channel(address, credentials, options))
 
     def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT) -> wire.NodeFacts:
-        """:param job: the node reports whether this job runs there, and its newest epoch."""
+        """Ask for the node's version, interfaces and running jobs.
+
+        :param job: the node reports whether this job runs there, and its newest epoch.
+        """
         facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
         return facts
 
@@ -170,19 +183,27 @@ class AgentClient:
         return facts
 
     def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
-        """:param tail: start this many lines from the end; None to use `offset`."""
+        """Read one block of a tree's log.
+
+        :param tail: start this many lines from the end; None to use `offset`.
+        """
         request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
         found: wire.LogBlock = self._call("Log", request, CALL_TIMEOUT)
         return LogBlock(found.data, found.offset, found.ended, found.path)
 
     def links(self, job: str, tree: int) -> list[dict[str, Any]]:
-        """See :func:`cw_snapshot.coordinator.node.monitoring.nic_usage.of_processes`."""
+        """Ask for the net plugin's statistics of each process of a tree
+        (coordinator/node/monitoring/nic_usage.py).
+        """
         found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL_TIMEOUT)
         processes: list[dict[str, Any]] = json.loads(found.processes)
         return processes
 
     def end(self, job: str, tree: int, grace: timedelta, incarnation: int = 0) -> wire.JobFacts:
-        """:param incarnation: stop only this one; 0 for any."""
+        """Stop a tree, with SIGKILL after `grace`.
+
+        :param incarnation: stop only this one; 0 for any.
+        """
         request = wire.EndRequest(
             job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
         )
@@ -190,7 +211,10 @@ class AgentClient:
         return facts
 
     def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
-        """:param verdict: to be written unless the node has one."""
+        """Ask what the node knows of a migration's outcome, and whether its tree still waits for that.
+
+        :param verdict: an outcome for the node to record, unless it has one.
+        """
         request = wire.SettleRequest(operation=operation, verdict=verdict)
         facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
         return facts
@@ -201,14 +225,22 @@ class AgentClient:
     def notice(self, job: str) -> None:
         self._call("Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)
 
-    def ask(self, topic: str, question: Mapping[str, Any], limit: timedelta = CALL_TIMEOUT) -> dict[str, Any]:
-        """See :mod:`cw_snapshot.coordinator.node.topics`."""
+    def ask(
+        self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
+    ) -> AnswerT:
+        """Ask a question on one of the topics in coordinator/protocol/messages/topics.py, and return the
+        answer.
+        """
         reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
-        return dict(json.loads(reply.json))
+        answer: AnswerT = json.loads(reply.json)
+        return answer
 
     def _call(self, name: str, request: Any, limit: timedelta) -> Any:
-        """:raises NodeUnreachableError: there is no answer.
-        :raises RemoteError: the call failed on the node."""
+        """Call a unary method of the agent, and wait for its reply.
+
+        :raises NodeUnreachableError: there is no answer.
+        :raises RemoteError: the call failed on the node.
+        """
 
         async def called() -> Any:
             return await service.call(self.channel, name)(
@@ -232,14 +264,16 @@ class AgentClient:
 
 
 def _failure_reason(details: str) -> str:
-    """gRPC's reason for an unanswered call, without its addresses and layers."""
+    """Return gRPC's reason for an unanswered call, without its addresses and layers."""
     return details.rpartition("remote host: ")[2] or "no reason is given"
 
 
 async def _channel(
     address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
 ) -> grpc.aio.Channel:
-    """A channel belongs to the loop that it was made on."""
+    """Open a channel. This is a coroutine because a channel belongs to the event loop on which it
+    was made.
+    """
     # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
     # variable once, at its first channel. Jobs must not inherit it.
     quiet = next(_channels) == 0 and "GRPC_VERBOSITY" not in os.environ
@@ -263,9 +297,10 @@ _T = TypeVar("_T")
 
 
 def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
-    """Run calls with bounded concurrency. Returns an answer or an error for each.
+    """Run calls with bounded concurrency, and return an answer or an error for each.
 
-    :param only_reads: they change nothing, so a signal need not wait for them, nor for a dead node.
+    :param only_reads: the calls change nothing, so after a signal we need not wait for them, nor for a dead
+        node.
     """
 
     def one(question: Callable[[], _T]) -> _T | CwError:
@@ -281,8 +316,22 @@ def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = Fals
         pool.shutdown(wait=not only_reads)
 
 
+def ask_each(
+    topic: Topic[QuestionT, AnswerT],
+    questions: Mapping[_K, tuple[AgentClient, QuestionT]],
+    limit: timedelta = CALL_TIMEOUT,
+    *,
+    only_reads: bool = False,
+) -> dict[_K, AnswerT | CwError]:
+    """Ask each agent its own question on one topic, as :func:`ask_all` does."""
+    calls = {
+        key: partial(client.ask, topic, question, limit) for key, (client, question) in questions.items()
+    }
+    return ask_all(calls, only_reads=only_reads)
+
+
 def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
-    """The answers of :func:`ask_all`, or the first error among them."""
+    """Return the answers of :func:`ask_all`, or raise the first error among them."""
     found = {}
     for key, answer in answers.items():
         if isinstance(answer, CwError):

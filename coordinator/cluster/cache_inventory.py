@@ -1,4 +1,4 @@
-"""Asking agents about their caches."""
+"""Ask the agents which snapshots and objects their caches hold."""
 
 from __future__ import annotations
 
@@ -10,22 +10,30 @@ from datetime import timedelta
 from cw_snapshot.coordinator.cache.pins import CachePin
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    CacheAnswer,
+    CacheEntryJson,
+    CacheLook,
+    CacheQuestion,
+)
 from cw_snapshot.errors import CwError
 
 SHORT_TIMEOUT = timedelta(seconds=3)
-"""For nodes that may be dead."""
+"""The timeout for asking nodes that may be dead."""
 _AT_ONCE = 128
 
 
 def ask_caches(
-    cluster: Cluster, questions: Mapping[str, Facts], limit: timedelta
-) -> dict[str, Facts | CwError]:
-    """Each node's answer or error. Unlike with `ask_all`, a signal ends the wait at once."""
+    cluster: Cluster, questions: Mapping[str, CacheQuestion], limit: timedelta
+) -> dict[str, CacheAnswer | CwError]:
+    """Ask each node its question about its cache, and return its answer or error. Unlike with `ask_all`, a
+    signal ends the wait at once.
+    """
 
-    def one(node: str) -> Facts | CwError:
+    def one(node: str) -> CacheAnswer | CwError:
         try:
-            return clients[node].ask("cache", questions[node], limit)
+            return clients[node].ask(topics.CACHE, questions[node], limit)
         except CwError as error:
             return error
 
@@ -36,14 +44,15 @@ def ask_caches(
 
 @dataclass(slots=True)
 class PinnedSnapshot:
-    """A snapshot that is pinned on at least one node."""
+    """A snapshot that is pinned, and so protected from eviction, in the cache of at least one node."""
 
     pin: CachePin
-    shelf: str
+    entry: str
+    """The name of the cache entry that holds it."""
     nodes: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
     busy: bool = False
-    """Its take still runs."""
+    """True while its take still runs."""
 
 
 class CacheInventory:
@@ -52,49 +61,52 @@ class CacheInventory:
     def __init__(self, cluster: Cluster, nodes: Iterable[str], job: str | None, limit: timedelta) -> None:
         self._job = job or ""
         self.limits: dict[str, int] = {}
-        """Bytes, for the nodes that have a cache."""
+        """The size of each node's cache in bytes. Nodes without a cache are left out."""
         self.errors: dict[str, CwError] = {}
         self.pinned: dict[str, PinnedSnapshot] = {}
-        """By shelf."""
+        """The pinned snapshots, by the name of their cache entry."""
         self.unpinned: set[str] = set()
-        """Shelves that no node has a readable pin for."""
+        """The cache entries for which no node has a readable pin."""
         self.damaged: set[str] = set()
-        """Those of them that have an unreadable one."""
+        """Those of `unpinned` whose pin exists but can't be read."""
         self.having: dict[tuple[str, int], list[str]] = {}
-        """Nodes by an object's name and size."""
+        """The nodes that hold each object, by the object's name and size."""
         self._peers: dict[str, tuple[str, int, str]] = {}
-        questions = {node: {"step": "look", "job": job} for node in nodes if node in cluster.nodes}
-        for node, told in ask_caches(cluster, questions, limit).items():
-            if isinstance(told, CwError):
-                self.errors[node] = told
-            elif told:
+        questions = {node: CacheLook(step="look", job=job) for node in nodes if node in cluster.nodes}
+        for node, answer in ask_caches(cluster, questions, limit).items():
+            if isinstance(answer, CwError):
+                self.errors[node] = answer
+            elif answer:
                 host = cluster.address(node).rpartition(":")[0].strip("[]")
-                self.limits[node], self._peers[node] = told["limit"], (host, told["port"], told["key"])
-                for shelf in told["shelves"]:
-                    self._add(node, shelf)
+                self.limits[node], self._peers[node] = answer["limit"], (host, answer["port"], answer["key"])
+                for entry in answer["shelves"]:
+                    self._add(node, entry)
         self.unpinned -= self.pinned.keys()
         self.damaged -= self.pinned.keys()
 
-    def _add(self, node: str, shelf: Facts) -> None:
-        for one in shelf["objects"].items():
+    def _add(self, node: str, entry: CacheEntryJson) -> None:
+        for one in entry["objects"].items():
             if node not in self.having.setdefault(one, []):
                 self.having[one].append(node)
-        if pin := CachePin.from_json(shelf["pin"]):
-            known = self.pinned.setdefault(shelf["name"], PinnedSnapshot(pin, shelf["name"]))
+        if pin := CachePin.from_json(entry["pin"]):
+            known = self.pinned.setdefault(entry["name"], PinnedSnapshot(pin, entry["name"]))
             known.nodes.append(node)
-            known.flags.update(shelf["flags"])
-            known.busy |= shelf["busy"]
+            known.flags.update(entry["flags"])
+            known.busy |= entry["busy"]
         else:
-            self.unpinned.add(shelf["name"])
-            if shelf["pin"] is not None:
-                self.damaged.add(shelf["name"])
+            self.unpinned.add(entry["name"])
+            if entry["pin"] is not None:
+                self.damaged.add(entry["name"])
 
     def missing(self, pin: CachePin) -> list[str]:
-        """The objects of a snapshot that none of the nodes has."""
+        """Return the objects of a snapshot that none of the nodes has."""
         return [name for name, size in pin.objects.items() if (name, size) not in self.having]
 
     def locations(self, objects: Mapping[str, int]) -> CacheLocations:
-        """:param objects: bytes by name."""
+        """Return from which nodes these objects can be read.
+
+        :param objects: their sizes in bytes, by name.
+        """
         found = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
         peers = {node: self._peers[node] for _, nodes in found.values() for node in nodes}
         return CacheLocations(self._job, peers, found)

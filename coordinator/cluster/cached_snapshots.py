@@ -1,4 +1,7 @@
-"""Cached snapshots as `list`, `rm`, `verify` and `stop` see them. Costs nothing where no cache is in use."""
+"""List, find and delete snapshots that are in the nodes' caches, for `list`, `rm`, `verify` and `stop`.
+
+Where no cache is in use, this asks no node and does not import gRPC.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.cache.node_cache import DURABLE
+from cw_snapshot.coordinator.protocol.messages.topics import CacheSettle
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of_commit
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
@@ -25,83 +29,93 @@ _IN_USE = "caches-in-use"
 
 
 def mark_caches_in_use(settings: Settings) -> None:
-    """From now on, commands of this machine ask the agents' caches."""
+    """Record in the state directory that caches are in use, so that later commands of this machine
+    ask them.
+    """
     with suppress(OSError):
         (settings.state_dir / _IN_USE).touch(0o600)
 
 
 def is_visible(commit: Commit) -> bool:
-    """Ordinary users see only their own."""
+    """Return whether the caller may see a snapshot. Ordinary users see only their own."""
     uid = caller_context.ordinary_uid()
     return uid is None or owner_of_commit(commit) == of_uid(uid)
 
 
-def in_order_with_cached(durable: Sequence[Commit], drafts: Sequence[Commit]) -> list[Commit]:
-    """As `in_order`. A take may not know of a draft, but a draft lists all that were durable before it."""
+def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Commit]) -> list[Commit]:
+    """Sort durable and cached snapshots together, oldest first.
+
+    A take may not know of a cached snapshot, but a cached snapshot lists all that were durable before it.
+    """
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
 
     def placed(commit: Commit) -> Commit:
         earlier = (
-            draft.snapshot
-            for draft in drafts
-            if commit.snapshot not in draft.before
-            and len(draft.before) < MAX_PREDECESSORS
-            and draft.incarnation <= commit.incarnation
+            pending.snapshot
+            for pending in cached_commits
+            if commit.snapshot not in pending.before
+            and len(pending.before) < MAX_PREDECESSORS
+            and pending.incarnation <= commit.incarnation
         )
         return replace(commit, before=(*commit.before, *earlier))
 
-    given = {commit.ref: commit for commit in (*durable, *drafts)}
-    return [given[commit.ref] for commit in in_order([*map(placed, durable), *drafts], datetime.now(UTC))]
+    given = {commit.ref: commit for commit in (*durable, *cached_commits)}
+    return [
+        given[commit.ref] for commit in in_order([*map(placed, durable), *cached_commits], datetime.now(UTC))
+    ]
 
 
 class CachedSnapshots:
-    """The pins of a job, or of all jobs, on the cluster's nodes."""
+    """The snapshots of a job, or of all jobs, that are pinned in the caches of the cluster's nodes."""
 
     def __init__(self, settings: Settings, job: str | None = None) -> None:
-        self._stock: CacheInventory | None = None
+        self._inventory: CacheInventory | None = None
         self._pinned: list[PinnedSnapshot] = []
         self.notes: list[str] = []
-        """About the caches that could not be asked."""
+        """Messages for the user about caches that could not be asked."""
         if settings.cluster and (settings.cache_size or (settings.state_dir / _IN_USE).exists()):
             from cw_snapshot.coordinator.cluster import cache_inventory
             from cw_snapshot.coordinator.cluster.agents import Cluster
 
             try:
                 self._cluster = Cluster.load(settings.cluster)
-                self._stock = cache_inventory.CacheInventory(
+                self._inventory = cache_inventory.CacheInventory(
                     self._cluster, self._cluster.nodes, job, cache_inventory.SHORT_TIMEOUT
                 )
             except CwError as error:
                 self.notes.append(f"the caches could not be asked: {error.message}")
                 return
-            self._pinned = list(self._stock.pinned.values())
-            if self._stock.errors:
-                self.notes.append(f"the caches of {', '.join(self._stock.errors)} could not be asked")
+            self._pinned = list(self._inventory.pinned.values())
+            if self._inventory.errors:
+                self.notes.append(f"the caches of {', '.join(self._inventory.errors)} could not be asked")
 
     def recoverable(self, repository: Repository, durable: Collection[SnapshotRef]) -> list[Commit]:
-        """The repository's snapshots that are whole in the caches and were never committed."""
+        """Return the repository's snapshots that are complete in the caches and were never committed."""
         from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 
         found = []
         for one in self._pinned:
-            assert self._stock is not None
-            if not (DURABLE in one.flags or one.pin.ref in durable or self._stock.missing(one.pin)):
+            assert self._inventory is not None
+            if not (DURABLE in one.flags or one.pin.ref in durable or self._inventory.missing(one.pin)):
                 with suppress(IntegrityError):  # of another repository
                     found.append(one.pin.pending_commit(repository.sealer))
         bad = bad_snapshots(repository) if found else ()
-        return [draft for draft in found if is_visible(draft) and draft.ref not in bad]
+        return [pending for pending in found if is_visible(pending) and pending.ref not in bad]
 
     def find(self, repository: Repository, token: str) -> SnapshotRef:
-        """As `Repository.find`, but a token that names no durable snapshot may name a recoverable one.
+        """Resolve a snapshot's name or id among the durable snapshots, and failing that among the recoverable
+        ones.
 
         :raises BusyError: its take may still commit it.
         """
         try:
             return repository.find(token)
         except SnapshotNotFoundError:
-            drafts = self.recoverable(repository, ())
-            found = [d.ref for d in drafts if token and (d.name == token or d.snapshot.startswith(token))]
+            cached_commits = self.recoverable(repository, ())
+            found = [
+                d.ref for d in cached_commits if token and (d.name == token or d.snapshot.startswith(token))
+            ]
             if not found:
                 raise
         if len(found) > 1:
@@ -111,21 +125,23 @@ class CachedSnapshots:
         return found[0]
 
     def delete(self, repository: Repository, ref: SnapshotRef) -> None:
-        """Delete a snapshot of either level."""
+        """Delete a snapshot from the repository and the caches, whether it is durable or only recoverable."""
         from cw_snapshot.storage.catalog.bad_marks import mark_bad
 
-        draft = any(one.pin.ref == ref and DURABLE not in one.flags for one in self._pinned)
-        if draft and repository.backend.head(ref.name) is None:
+        pending = any(one.pin.ref == ref and DURABLE not in one.flags for one in self._pinned)
+        if pending and repository.backend.head(ref.name) is None:
             with repository.deleting(ref):
                 self.forget(repository, [ref])
         else:
             repository.delete_snapshot(ref)
             self.forget(repository, [ref])
-        if draft and self.notes:  # a silent node may come back with it
+        if pending and self.notes:  # a silent node may come back with it
             mark_bad(repository, ref)
 
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:
-        """Remove these snapshots from the caches. Their copies in other repositories have the same ids."""
+        """Remove these snapshots from the caches. Copies that belong to other repositories have the same ids,
+        and are kept.
+        """
 
         def meant(one: PinnedSnapshot) -> bool:
             with suppress(IntegrityError):
@@ -135,13 +151,13 @@ class CachedSnapshots:
         self._remove(meant)
 
     def job_stopped(self) -> None:
-        """Remove all."""
+        """Remove all of the job's snapshots from the caches."""
         self._remove(lambda _: True)
 
     def _remove(self, meant: Callable[[PinnedSnapshot], bool]) -> None:
         for one in filter(meant, self._pinned):
             from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, ask_caches
 
-            question = {"step": "settle", "job": one.pin.job, "remove": [one.shelf]}
+            question: CacheSettle = {"step": "settle", "job": one.pin.job, "remove": [one.entry]}
             answers = ask_caches(self._cluster, dict.fromkeys(one.nodes, question), SHORT_TIMEOUT)
             self.notes += [answer.message for answer in answers.values() if isinstance(answer, CwError)]

@@ -36,9 +36,11 @@ from cw_snapshot.snapshot.tuning import inherited
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 """gloo, NCCL and TensorPipe select a network interface by these variables."""
 _ALL_NICS = "^lo,mgmt,docker,virbr"
-"""For our net plugin, which would otherwise use only NCCL's interface."""
+"""The NICs that our net plugin may use. Without this it would use only NCCL's interface."""
 _DEFAULT_PORT = 29400
-"""torchrun's default (torch/distributed/run.py). Jobs have their own pid namespaces but share the network."""
+"""The rendezvous port of a job on nodes: torchrun's default (torch/distributed/run.py). Jobs have their own
+pid namespaces but share the network.
+"""
 _OPTIONAL_NODE_TIMEOUT = timedelta(seconds=2)
 """Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
 _POLL_INTERVAL = timedelta(seconds=5)
@@ -84,13 +86,13 @@ def refuse_if_running(
     *,
     patient: bool = True,
 ) -> Cluster:
-    """Ask the cluster whether an earlier incarnation still runs, or another one is about to.
+    """Ask the cluster whether an earlier incarnation of the job still runs, or another one is about to.
 
     :param nodes: where it ran. These must answer. All others are asked too, because another machine may have
-        moved the job since; of those, the ones whose agent is merely slow must answer.
-    :param assume_dead: need not answer. If one does, its answer counts.
-    :param operation: that asks.
-    :param patient: False if those others need not answer, even if they are only slow.
+        migrated the job since; of those, the ones whose agent is merely slow must answer.
+    :param assume_dead: nodes that need not answer. If one does, its answer counts.
+    :param operation: the id of the restore that asks, which does not count as another one.
+    :param patient: False if nodes outside `nodes` need not answer, even if they are only slow.
     :return: the nodes that have answered.
     :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
     """
@@ -112,7 +114,7 @@ def refuse_if_running(
 
 
 def vacant_nodes(job: str, cluster: Cluster) -> list[str]:
-    """The nodes that say that they neither run a tree of the job nor restore one."""
+    """Return the nodes that say that they neither run a tree of the job nor restore one."""
     return [
         node
         for node, answer in describe_nodes(job, cluster, ()).items()
@@ -131,7 +133,7 @@ def _refuse_if_restored(
 def describe_nodes(
     job: str, cluster: Cluster, needed: Collection[str]
 ) -> dict[str, wire.NodeFacts | CwError]:
-    """Ask every node about a job. Optional nodes get a shorter timeout."""
+    """Ask every node about a job. Nodes that are not `needed` get a shorter timeout."""
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
@@ -146,7 +148,10 @@ def describe_nodes(
 def describe_nodes_patiently(
     job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
-    """As :func:`describe_nodes`, but agents that are up get the full time. Names those that need more."""
+    """Ask every node about a job, and ask slow agents that are up again, with the full timeout.
+
+    :return: the answers, and the nodes that were too slow even then.
+    """
 
     def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         errors = {n: a.message for n, a in answers.items() if isinstance(a, NodeUnreachableError)}
@@ -166,7 +171,7 @@ def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
 
 
 def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
-    """Each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
+    """Return each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
     with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
         calls = {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
         answers = ask_all(calls, only_reads=True)
@@ -179,7 +184,9 @@ def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | 
 def current_tree_states(
     jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster
 ) -> tuple[ClusterJob, dict[int, wire.JobFacts | CwError]]:
-    """As :func:`tree_states`, wherever this incarnation has moved, even while we ask; with its record."""
+    """Return the job's current record and its trees' states, following any migration, even one that happens
+    while we ask.
+    """
     try:
         now = current_record(jobs, job, cluster)
         while True:
@@ -194,8 +201,8 @@ def current_tree_states(
 def is_stable(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> bool:
-    """After :func:`current_tree_states`: whether no restore is under way, or has finished since, and all
-    nodes answer.
+    """Return whether a result of :func:`current_tree_states` still holds: no restore is under way or has
+    finished since, and the nodes answer as before.
     """
     return not jobs.is_changing(job.id) and current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (
         job,
@@ -206,8 +213,8 @@ def is_stable(
 def note_if_ended(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> None:
-    """After :func:`current_tree_states`: take a job out of the index if all its nodes say that it does not
-    run.
+    """Take a job out of the index of running jobs if, by :func:`current_tree_states`, none of its
+    trees runs.
     """
     down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
     if down and is_stable(jobs, job, trees, cluster):
@@ -215,9 +222,9 @@ def note_if_ended(
 
 
 def may_run(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
-    """Whether every tree of a job runs, as far as its nodes answer.
+    """Return False only if a node says that its tree of the job does not run.
 
-    :param tell: receives the reason when one does not.
+    :param tell: receives the error of each node that does not answer.
     """
     try:
         job, trees = current_tree_states(jobs, job, cluster)
@@ -250,7 +257,7 @@ class RunningCheck:
         return self._ran
 
     def _ask(self) -> bool:
-        """A job that is being recovered, or may be, still counts."""
+        """Ask the nodes whether the job runs. A job that is being recovered, or may be, counts as running."""
         with suppress(CwError):
             job, trees = current_tree_states(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
             if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
@@ -263,12 +270,12 @@ def end(
 ) -> list[tuple[str, wire.JobFacts]]:
     """Stop all trees of a job in parallel, including those that another machine started.
 
-    :param nodes: where its trees are as far as we know, in their order.
-    :param grace: between SIGTERM and SIGKILL.
-    :param assume_dead: need not answer. On one that does the job is ended too.
-    :return: node and end of each tree.
-    :raises JobMayRunError: a node does not answer; the others have ended theirs.
-    :raises JobIsRestoredError: it would run again in a moment.
+    :param nodes: the node of each tree, as far as we know.
+    :param grace: the time between SIGTERM and SIGKILL.
+    :param assume_dead: nodes that need not answer. If one does, the job is stopped there too.
+    :return: each tree's node and final state.
+    :raises JobMayRunError: a node does not answer; the others have stopped their trees.
+    :raises JobIsRestoredError: a restore is under way, so the job would run again in a moment.
     """
     trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
     answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)
@@ -296,7 +303,7 @@ def end(
 def _migrated_away(
     job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
 ) -> list[tuple[int, str]]:
-    """Trees that a move took elsewhere during their grace time, with their new nodes."""
+    """Return the trees that were migrated while they were being stopped, with their new nodes."""
     ended = {(t, facts.incarnation) for (t, _), facts in ends.items() if not isinstance(facts, CwError)}
     answers = describe_nodes(job, cluster, ())
     others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
@@ -310,7 +317,7 @@ def _migrated_away(
 
 
 def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:
-    """The interface of a node that a job uses, and its addresses, IPv4 first.
+    """Return the interface of a node that a job uses, and its addresses, IPv4 first.
 
     :param interface: None for the first that is not for management.
     """

@@ -1,4 +1,6 @@
-"""Asking the witnesses of a job's leases without waiting for dead ones."""
+"""Ask the witnesses of a job's leases, and go on when a majority has answered, without waiting for
+dead ones.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,8 @@ from datetime import timedelta
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
 from cw_snapshot.coordinator.node.lease_witness import lease_state_of
 from cw_snapshot.coordinator.protocol.lease_rules import LeaseState, majority
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import LeaseChange, LeaseQuestion
 from cw_snapshot.errors import CwError, ExitCode
 
 _LIMIT = timedelta(seconds=5)
@@ -31,7 +34,7 @@ class NoMajorityError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class WitnessReply:
-    """One witness's answer."""
+    """One witness's reply: its lease state for the job, and how long each guard has been silent."""
 
     book: LeaseState
     silence: dict[str, float]
@@ -40,7 +43,9 @@ class WitnessReply:
 
 
 class Quorum:
-    """Calls that a majority has overtaken go on until the panel closes."""
+    """Sends questions about one job's leases to its witnesses. Calls that a majority has overtaken go on
+    until the quorum is closed.
+    """
 
     def __init__(self, job: str, cluster: Cluster, pool: ThreadPoolExecutor, held: ExitStack) -> None:
         self.job, self.cluster = job, cluster
@@ -48,8 +53,10 @@ class Quorum:
         self._clients: dict[tuple[str, str], AgentClient] = {}
         self._calls: dict[Future[WitnessReply], str] = {}
 
-    def send(self, witnesses: Mapping[str, str], question: Facts) -> None:
-        """Send a question (see `LeaseWitness.answer`) to these nodes, at these addresses."""
+    def send(self, witnesses: Mapping[str, str], question: LeaseChange) -> None:
+        """Send a question to these witnesses, given as addresses by node, without waiting for their
+        replies.
+        """
         self._calls = {}
         for node, address in witnesses.items():
             if (node, address) not in self._clients:
@@ -57,44 +64,47 @@ class Quorum:
                 self._clients[node, address] = self._held.enter_context(one.connect([node]))[node]
             self._calls[self._pool.submit(self._call, self._clients[node, address], question)] = node
 
-    def _call(self, client: AgentClient, question: Facts) -> WitnessReply:
-        answer = client.ask("lease", {"job": self.job, **question}, _LIMIT)
-        book = lease_state_of(answer["book"])
-        ages = {lease.serial: age for lease, age in zip(book.leases, answer["ages"], strict=True)}
-        return WitnessReply(book, answer["silence"], ages)
+    def _call(self, client: AgentClient, question: LeaseChange) -> WitnessReply:
+        answer = client.ask(topics.LEASE, LeaseQuestion({"job": self.job, **question}), _LIMIT)
+        state = lease_state_of(answer["book"])
+        ages = {lease.serial: age for lease, age in zip(state.leases, answer["ages"], strict=True)}
+        return WitnessReply(state, answer["silence"], ages)
 
     def ask(
         self,
         witnesses: Mapping[str, str],
-        question: Facts,
+        question: LeaseChange,
         agrees: Callable[[LeaseState], bool] = lambda _: True,
     ) -> dict[str, WitnessReply]:
-        """The answers so far, as soon as a majority agrees, or else when all calls have ended.
+        """Send a question, and return the replies so far as soon as a majority `agrees`, or else when all
+        calls have ended.
 
         :raises NoMajorityError: no majority has answered at all.
         """
         self.send(witnesses, question)
-        heard, errors, needed = {}, [], majority(witnesses)
+        replies, errors, needed = {}, [], majority(witnesses)
         for call in as_completed(self._calls):
             try:
-                heard[self._calls[call]] = call.result()
+                replies[self._calls[call]] = call.result()
             except CwError as error:
                 errors.append(error.message)
-            if sum(agrees(one.book) for one in heard.values()) >= needed:
+            if sum(agrees(one.book) for one in replies.values()) >= needed:
                 break
-        if len(heard) < needed:
+        if len(replies) < needed:
             raise NoMajorityError(
                 job=self.job, needed=needed, witnesses=", ".join(witnesses), evidence=errors
             )
-        return heard
+        return replies
 
     def wait_for_rest(self, limit: timedelta) -> dict[str, WitnessReply]:
-        """Give the other witnesses time for the last question. Returns all answers to it."""
-        heard = {}
+        """Wait up to `limit` for the other witnesses' replies to the last question. Return all
+        replies to it.
+        """
+        replies = {}
         for call in wait(self._calls, limit.total_seconds()).done:
             with suppress(CwError):
-                heard[self._calls[call]] = call.result()
-        return heard
+                replies[self._calls[call]] = call.result()
+        return replies
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Giving a job a lease, and proving that trees on silent nodes are dead (docs/internals/leases.md)."""
+"""Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md)."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
 from cw_snapshot.coordinator.node.lease_guard_start import FIRST_GRANT_TIMEOUT
 from cw_snapshot.coordinator.protocol.lease_rules import (
@@ -21,12 +21,15 @@ from cw_snapshot.coordinator.protocol.lease_rules import (
     majority,
     remaining,
 )
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.records import lease_json
+from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 PROTOCOL = 6
-"""Older agents would run a tree without its guard."""
+"""The protocol version that leases need. Older agents would run a tree without a lease guard."""
 _FEWEST_WITNESSES = 3
 _VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
 _Replies = Mapping[str, WitnessReply]
@@ -73,58 +76,67 @@ class LeaseStatus:
     """Seconds that each tree may live without another renewal; 0 if its lease has run out."""
     silent_for: dict[int, float]
     silent_witnesses: list[str]
-    """Those that had not answered when the majority had. They may just be slower."""
+    """The witnesses that had not answered when the majority had. They may just be slower."""
     started: str = ""
-    """As in the incarnation's `ClusterJob`. It tells apart two runs with the same number."""
+    """The incarnation's start time, as in its job record. It tells apart two runs with the same number."""
     nodes: dict[int, str] = field(default_factory=dict)
     """Where each tree was last heard from."""
 
 
 def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
-    """The job's newest lease; None if it has none, or no majority answers. Proves nothing: see `fence`."""
-    with suppress(NoMajorityError), quorum_of(job_id, cluster) as panel:
-        heard = _read_quorum(panel)
-        if (lease := _newest(heard)) and not _is_void(lease, heard):
-            return _status(lease, heard)
+    """Return the status of the job's newest lease; None if it has none, or no majority answers.
+
+    The lease may still be renewed, so this proves nothing. :func:`fence` does.
+    """
+    with suppress(NoMajorityError), quorum_of(job_id, cluster) as quorum:
+        replies = _read_quorum(quorum)
+        if (lease := _newest(replies)) and not _is_void(lease, replies):
+            return _status(lease, replies)
     return None
 
 
 def fence(job_id: str, incarnation: int, cluster: Cluster) -> LeaseStatus:
-    """Stop the renewals of this incarnation and all before it, for good. Each listed tree is dead `left`
-    seconds after this returns, wherever it is. Idempotent.
+    """Make the witnesses stop renewing the leases of this incarnation and all before it, for good.
+
+    Each tree in the result is dead `left` seconds after this returns, wherever it is. The call may be
+    repeated.
 
     :raises NoMajorityError, NoLeaseError: nothing is proven.
     """
-    with quorum_of(job_id, cluster) as panel:
-        heard = _read_quorum(panel)
-        if (lease := _newest(heard, incarnation)) is None or _is_void(lease, heard):
+    with quorum_of(job_id, cluster) as quorum:
+        replies = _read_quorum(quorum)
+        if (lease := _newest(replies, incarnation)) is None or _is_void(lease, replies):
             raise NoLeaseError(job=job_id, incarnation=incarnation)
-        return _status(lease, panel.ask(lease.witnesses, {"fence": lease.serial}))
+        return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
 
 
 def add_lease(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, term: timedelta) -> None:
-    """Give a running job a lease. If it has one, that keeps its term, and witnesses that were away learn it.
+    """Give a running job a lease. If it has one already, keep that, and send it to witnesses that have missed
+    it.
 
     :raises CwError: the job runs on. Some trees may have guards, but they prove nothing; call again.
     """
-    with quorum_of(job.id, cluster) as panel:
+    with quorum_of(job.id, cluster) as quorum:
         if job.lease:
-            if lease := _lease_of_job(job, _read_quorum(panel)):
-                panel.ask(lease.witnesses, {"admit": asdict(lease), "gone": []})
-                panel.wait_for_rest(_STRAGGLER_TIMEOUT)
+            if lease := _lease_of_job(job, _read_quorum(quorum)):
+                quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": []})
+                quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
             return
         check_term(cluster, term)
         with jobs.lock(job.id):
             now = jobs.find(job.id)
             if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
                 raise BusyError(job=job.id)
-            lease = _lease_of_job(job, _read_quorum(panel)) or acquire(panel, job, term)
-            _start_guards(panel, lease, job, new=False)
+            lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
+            _start_guards(quorum, lease, job, new=False)
             jobs.update(job, lease=lease.term)
 
 
 def check_term(cluster: Cluster, term: timedelta) -> None:
-    """:raises UsageError, TooFewWitnessesError: there can be no such lease."""
+    """Check that the cluster can give a lease with this term.
+
+    :raises UsageError, TooFewWitnessesError: the term is out of range, or there are too few witnesses.
+    """
     if not SHORTEST_TERM <= term.total_seconds() <= LONGEST_TERM:
         raise UsageError(what=f"the term of a lease must be from {SHORTEST_TERM:g}s to {LONGEST_TERM:g}s")
     if len(cluster.witnesses) < _FEWEST_WITNESSES:
@@ -133,31 +145,32 @@ def check_term(cluster: Cluster, term: timedelta) -> None:
 
 @contextmanager
 def leased_start(job: ClusterJob, awake: Cluster, term: timedelta | None) -> Iterator[None]:
-    """Around the start of a job's trees: get the lease first, and guard them afterwards."""
+    """Wrap the start of a job's trees: acquire the lease before, and start their lease guards after."""
     if not term:
         void_leases(job.id, awake)
         yield
         return
-    with quorum_of(job.id, awake) as panel:
-        lease = acquire(panel, job, term)
+    with quorum_of(job.id, awake) as quorum:
+        lease = acquire(quorum, job, term)
         yield
-        _start_guards(panel, lease, job, new=True)
+        _start_guards(quorum, lease, job, new=True)
 
 
 def acquire(
-    panel: Quorum, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
+    quorum: Quorum, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
 ) -> Lease:
-    """Have a majority admit a new lease.
+    """Create a lease, and have a majority of the witnesses admit it.
 
-    :param restore: the operation that asks, if it guards every tree before that runs.
+    :param restore: the id of the restore that asks. A restore guards every tree before it runs, so its lease
+        is complete at once.
     :param dead: nodes on which earlier incarnations are known to have ended.
-    :raises NoMajorityError, LeaseHeldError: they did not.
+    :raises NoMajorityError, LeaseHeldError: no majority has admitted the lease.
     """
-    check_term(panel.cluster, term)
-    witnesses = dict(panel.cluster.witnesses)
-    heard = panel.ask(witnesses, {})
-    gone = _ended_guards(panel, heard, job.incarnation, restore, dead)
-    seen = max(serial for one in heard.values() for serial in (one.book.fenced, *one.ages))
+    check_term(quorum.cluster, term)
+    witnesses = dict(quorum.cluster.witnesses)
+    replies = quorum.ask(witnesses, {})
+    gone = _ended_guards(quorum, replies, job.incarnation, restore, dead)
+    seen = max(serial for one in replies.values() for serial in (one.book.fenced, *one.ages))
     # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
     serial = max(seen + 1, time.time_ns()) + secrets.randbelow(1 << 24)
     seconds, key = term.total_seconds(), secrets.token_hex(32)
@@ -165,127 +178,134 @@ def acquire(
         job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
     )
     try:
-        _admit(panel, lease, gone)
+        _admit(quorum, lease, gone)
     except CwError:
-        withdraw(panel, lease)
+        withdraw(quorum, lease)
         raise
     return lease
 
 
-def withdraw(panel: Quorum, lease: Lease) -> None:
+def withdraw(quorum: Quorum, lease: Lease) -> None:
     """Take back the lease of a failed operation, as far as the witnesses answer."""
     with suppress(NoMajorityError):
-        panel.ask(lease.witnesses, {"withdraw": lease.serial})
-        panel.wait_for_rest(_STRAGGLER_TIMEOUT)
+        quorum.ask(lease.witnesses, {"withdraw": lease.serial})
+        quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
 def void_leases(job_id: str, awake: Cluster) -> None:
-    """A job begins without a lease: one that an earlier run has left must not pass for its own.
+    """Tell the witnesses that a job begins without a lease, so that an earlier run's lease is not taken for
+    its own.
 
     :param awake: the nodes that have just answered.
     """
     if len(awake.witnesses) >= _FEWEST_WITNESSES:
-        with quorum_of(job_id, awake) as panel:
-            panel.send({node: at for node, at in awake.witnesses.items() if node in awake.nodes}, {"void": 1})
-            panel.wait_for_rest(_VOID_TIMEOUT)
+        with quorum_of(job_id, awake) as quorum:
+            quorum.send(
+                {node: at for node, at in awake.witnesses.items() if node in awake.nodes}, {"void": 1}
+            )
+            quorum.wait_for_rest(_VOID_TIMEOUT)
 
 
-def _admit(panel: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
-    def agrees(book: LeaseState) -> bool:
-        return book.current is not None and book.current.key == lease.key
+def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
+    def agrees(state: LeaseState) -> bool:
+        return state.current is not None and state.current.key == lease.key
 
-    heard = panel.ask(lease.witnesses, {"admit": asdict(lease), "gone": list(gone)}, agrees)
-    if sum(agrees(one.book) for one in heard.values()) < majority(lease.witnesses):
+    replies = quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": list(gone)}, agrees)
+    if sum(agrees(one.book) for one in replies.values()) < majority(lease.witnesses):
         raise LeaseHeldError(job=lease.job)
 
 
-def _start_guards(panel: Quorum, lease: Lease, job: ClusterJob, *, new: bool) -> None:
-    _admit(panel, lease)  # an earlier command may have died when only one witness knew it
-    question = {"lease": asdict(lease), "new": new}
-    with panel.cluster.connect(job.nodes) as clients:
-        calls = {
-            tree: partial(
-                clients[node].ask, "guard", {**question, "tree": tree}, CALL_TIMEOUT + FIRST_GRANT_TIMEOUT
-            )
+def _start_guards(quorum: Quorum, lease: Lease, job: ClusterJob, *, new: bool) -> None:
+    _admit(quorum, lease)  # an earlier command may have died when only one witness knew it
+
+    with quorum.cluster.connect(job.nodes) as clients:
+        questions = {
+            tree: (clients[node], GuardQuestion(lease=lease_json(lease), new=new, tree=tree))
             for tree, node in enumerate(job.nodes)
         }
-        answers_of(ask_all(calls))
-    _admit(panel, replace(lease, complete=True))
-    panel.wait_for_rest(_STRAGGLER_TIMEOUT)
+        answers_of(ask_each(topics.GUARD, questions, CALL_TIMEOUT + FIRST_GRANT_TIMEOUT))
+    _admit(quorum, replace(lease, complete=True))
+    quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
 def _ended_guards(
-    panel: Quorum, heard: _Replies, incarnation: int, restore: str, dead: Collection[str]
+    quorum: Quorum, replies: _Replies, incarnation: int, restore: str, dead: Collection[str]
 ) -> set[str]:
-    """The guards of earlier leases whose trees have ended. The nodes are asked after the witnesses, so a
-    guard that has begun meanwhile is not among them.
+    """Return the guards of earlier leases whose trees have ended.
 
-    :raises LeaseHeldError: another may still run.
+    The nodes are asked after the witnesses, so a guard that has begun meanwhile is not among them.
+
+    :raises LeaseHeldError: the tree of another guard may still run.
     """
-    holders = {guard: holder for one in heard.values() for guard, holder in one.book.holders.items()}
+    holders = {guard: holder for one in replies.values() for guard, holder in one.book.holders.items()}
     live = {
         guard: left
-        for one in heard.values()
+        for one in replies.values()
         for guard, left in one.book.seconds_left(one.silence).items()
         if left
     }
-    fenced = max(one.book.fenced for one in heard.values())
+    fenced = max(one.book.fenced for one in replies.values())
     # What the caller knows of a node says nothing about a rival's restore there.
     rivals = {
         lease.serial
-        for one in heard.values()
+        for one in replies.values()
         for lease in one.book.leases
         if lease.incarnation >= incarnation and lease.serial > fenced
     }
     gone = {guard for guard, held in holders.items() if held.node in dead and held.serial not in rivals}
-    asked = panel.cluster.only(holders[guard].node for guard in live.keys() - gone)
+    asked = quorum.cluster.only(holders[guard].node for guard in live.keys() - gone)
     with asked.connect(list(asked.nodes)) as clients:
-        answers = ask_all({node: partial(client.describe, panel.job) for node, client in clients.items()})
+        answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
     for node, facts in answers.items():
         if not (isinstance(facts, CwError) or facts.running_trees or set(facts.restores) - {restore}):
             gone |= {guard for guard, held in holders.items() if held.node == node}
     if others := live.keys() - gone:
         evidence = [f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left" for g in others]
-        raise LeaseHeldError(job=panel.job, evidence=sorted(evidence))
+        raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))
     return gone
 
 
-def _read_quorum(panel: Quorum) -> _Replies:
-    """Hear a majority of the newest lease's own witnesses; the cluster file only leads us to them."""
-    heard = panel.ask(panel.cluster.witnesses, {})
-    lease = _newest(heard) or _newest(panel.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
-    if lease and lease.witnesses.keys() != panel.cluster.witnesses.keys():
-        return panel.ask(lease.witnesses, {})
-    return heard
+def _read_quorum(quorum: Quorum) -> _Replies:
+    """Return replies from a majority of the newest lease's witnesses, which may differ from those in the
+    cluster file.
+    """
+    replies = quorum.ask(quorum.cluster.witnesses, {})
+    lease = _newest(replies) or _newest(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
+    if lease and lease.witnesses.keys() != quorum.cluster.witnesses.keys():
+        return quorum.ask(lease.witnesses, {})
+    return replies
 
 
-def _newest(heard: _Replies, incarnation: int | None = None) -> Lease | None:
+def _newest(replies: _Replies, incarnation: int | None = None) -> Lease | None:
     known = [
-        each for one in heard.values() for each in one.book.leases if incarnation in (None, each.incarnation)
+        each
+        for one in replies.values()
+        for each in one.book.leases
+        if incarnation in (None, each.incarnation)
     ]
     return max(known, key=lambda lease: (lease.serial, lease.complete), default=None)
 
 
-def _lease_of_job(job: ClusterJob, heard: _Replies) -> Lease | None:
-    lease = _newest(heard, job.incarnation)
-    if lease is None or any(one.book.fenced >= lease.serial for one in heard.values()):
+def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
+    lease = _newest(replies, job.incarnation)
+    if lease is None or any(one.book.fenced >= lease.serial for one in replies.values()):
         return None
     return lease if lease.started == job.started else None
 
 
-def _is_void(lease: Lease, heard: _Replies) -> bool:
-    return any(one.book.void and lease.serial in one.ages for one in heard.values())
+def _is_void(lease: Lease, replies: _Replies) -> bool:
+    return any(one.book.void and lease.serial in one.ages for one in replies.values())
 
 
-def _status(lease: Lease, heard: _Replies) -> LeaseStatus:
+def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
     grants = [
         (one.silence[guard], holder)
-        for one in heard.values()
+        for one in replies.values()
         for guard, holder in one.book.holders.items()
         if holder.serial <= lease.serial
     ]
     # A tree that no witness has heard from yet gets a term from the lease's beginning.
-    age = max(one.ages.get(lease.serial, 0) for one in heard.values())
+    age = max(one.ages.get(lease.serial, 0) for one in replies.values())
     trees = range(lease.trees if lease.complete else 0)
     silent_for, left, nodes = dict.fromkeys(trees, age), dict.fromkeys(trees, remaining(lease.term, age)), {}
     for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
@@ -293,6 +313,6 @@ def _status(lease: Lease, heard: _Replies) -> LeaseStatus:
             left[holder.tree] = max(left[holder.tree], remaining(holder.term, silence))
             if holder.serial == lease.serial:
                 silent_for[holder.tree], nodes[holder.tree] = silence, holder.node
-    unheard = [node for node in lease.witnesses if node not in heard]
+    unheard = [node for node in lease.witnesses if node not in replies]
     term = timedelta(seconds=lease.term)
     return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes)

@@ -1,4 +1,6 @@
-"""Which snapshots of a job a recovery can still have, and from where."""
+"""Find the snapshots from which a job can still be recovered, in the store and in the caches of
+living nodes.
+"""
 
 from __future__ import annotations
 
@@ -51,11 +53,11 @@ class RecoverySnapshot:
 @dataclass(frozen=True, slots=True)
 class RecoverySources:
     snapshots: list[RecoverySnapshot]
-    """Newest first."""
+    """The usable snapshots, newest first."""
     notes: list[str]
-    """About newer snapshots that were passed over, or may have been."""
+    """Messages for the user about newer snapshots that were passed over, or may have been."""
     repository: CachedRepository
-    """What to restore them from."""
+    """The repository to restore them from. It reads from the caches first."""
 
 
 @contextmanager
@@ -68,10 +70,11 @@ def recovery_sources(
     *,
     members: Collection[str] | None = None,
 ) -> Iterator[RecoverySources]:
-    """The snapshots of the job with this id that the nodes `alive` and the store can provide.
+    """Find the job's snapshots that the nodes `alive` and the store can provide.
 
     :param patience: how long to wait for the store if the caches have the newest snapshot.
-    :param members: the job's nodes, if not all `alive`. One that it has left hears of no later take.
+    :param members: the job's nodes, if they are not all of `alive`. A node that the job has left hears of no
+        later take, so its cache may be stale.
     :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
     """
     check_identity("job id", job)
@@ -84,7 +87,7 @@ def recovery_sources(
 
 
 def _in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
-    """In a thread that nobody waits for, not even at exit: a store may hang."""
+    """Run `work` in a daemon thread, because a store may hang and must not delay our exit."""
     future: Future[_T] = Future()
 
     def run() -> None:
@@ -118,7 +121,11 @@ def _list_store(url: str, job: str) -> _StoreListing:
 
 
 def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
-    """Whether a later take would have removed or flagged it. A partner stands in for a dead lone node."""
+    """Return whether a later take would have removed or flagged this cached snapshot.
+
+    That holds on the job's own nodes. For a job on a single, dead node, it holds on the partner that kept the
+    second copy.
+    """
     return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
 
 
@@ -139,17 +146,19 @@ class _SnapshotSearch:
         if self._url.startswith("s3://"):
             import_module("cw_snapshot.storage.backends.s3_open")  # slow, but not the store's fault
         self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
-        self._stock = stock = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+        self._inventory = inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         self.whole: dict[str, CacheLocations] = {}
-        self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(stock.damaged)]
+        self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
         self.notes += [
             f"the cache of {node} could not be asked: {error.message}"
-            for node, error in stock.errors.items()
+            for node, error in inventory.errors.items()
             if error.code not in ("agent-too-old", "unknown-topic")
         ]
-        pinned = [one for _, one in sorted(stock.pinned.items())]
+        pinned = [one for _, one in sorted(inventory.pinned.items())]
         here = [
-            p for p in pinned if p.pin.repository == repository_name(settings) and not stock.missing(p.pin)
+            p
+            for p in pinned
+            if p.pin.repository == repository_name(settings) and not inventory.missing(p.pin)
         ]
         if not any(_is_kept_current(p, members) for p in here):
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
@@ -160,7 +169,9 @@ class _SnapshotSearch:
         self.opened = Repository.open(offline, configured_keys(settings))
 
     def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
-        """The answer, or None and a note if it does not come and there is something `cached` instead."""
+        """Wait for the store's answer. If it fails or is late and something is `cached`, add a note and
+        return None.
+        """
         if not cached:
             return answer.result()
         limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
@@ -191,9 +202,11 @@ class _SnapshotSearch:
         if listing:
             self._read_commits(listing, commits, faults)
         seen = list(filter(is_visible, commits.values()))
-        drafts = [commit for commit in seen if commit.snapshot not in durable]
+        cached_commits = [commit for commit in seen if commit.snapshot not in durable]
         found: list[RecoverySnapshot] = []
-        for commit in reversed(in_order_with_cached([c for c in seen if c.snapshot in durable], drafts)):
+        for commit in reversed(
+            in_order_with_cached([c for c in seen if c.snapshot in durable], cached_commits)
+        ):
             if commit.snapshot not in faults:
                 found.append(
                     RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
@@ -203,14 +216,14 @@ class _SnapshotSearch:
         return found
 
     def _locate(self, one: PinnedSnapshot, *, in_store: bool) -> str:
-        """Note where a pinned snapshot is. Returns why it can't be had, if so."""
-        pin, missing = one.pin, self._stock.missing(one.pin)
+        """Record where a pinned snapshot's objects are. Return why it can't be restored, or "" if it can."""
+        pin, missing = one.pin, self._inventory.missing(one.pin)
         if missing and in_store:  # by the store's index, because a prune may have moved its chunks
             return ""
         if missing and not self._store_has(pin, missing):
             return f"no living node has {len(missing)} of its {len(pin.objects)} objects"
         config = {layout.CONFIG: self._small[layout.CONFIG]}
-        self.whole[pin.snapshot] = replace(self._stock.locations(pin.objects), small=config, whole=True)
+        self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
         return ""
 
     def _store_has(self, pin: CachePin, names: Sequence[str]) -> bool:
@@ -247,13 +260,15 @@ class _SnapshotSearch:
         objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
         pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
         small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
-        return NearestFirstBackend(self._url, replace(self._stock.locations(objects), small=small))
+        return NearestFirstBackend(self._url, replace(self._inventory.locations(objects), small=small))
 
 
 def _read_all(
     repository: Repository, refs: Sequence[SnapshotRef]
 ) -> dict[SnapshotRef, Commit | IntegrityError]:
-    """As `Repository.read_commits`, whose threads the interpreter would wait for at exit."""
+    """Read commits in daemon threads. `Repository.read_commits` would make the interpreter wait for a hanging
+    store at exit.
+    """
     found: dict[SnapshotRef, Commit | IntegrityError] = {}
 
     def read(some: Sequence[SnapshotRef]) -> None:

@@ -1,6 +1,4 @@
-"""Asking the nodes of a new job for their findings, before any of them starts a tree
-(docs/guides/snapshots.md).
-"""
+"""Run the start checks on all nodes of a new job, before any of them starts a tree."""
 
 from __future__ import annotations
 
@@ -11,6 +9,8 @@ from typing import Any
 from cw_snapshot.coordinator.cluster.agents import AgentClient, ask_all
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import CwError
@@ -22,16 +22,20 @@ _TOO_OLD = ("unknown-topic", "agent-too-old")
 def findings(
     request: StartRequest, clients: Mapping[str, AgentClient], trees: Mapping[str, wire.StartRequest]
 ) -> list[dict[str, Any]]:
-    """The findings of the command and of all nodes, as the job's record keeps them.
+    """Return the findings of the command and of all nodes, in the form that the job's record keeps.
 
     :param trees: what each node is about to start.
     :raises StartRefusedError: there are some, and the request is strict.
     :raises CwError: a node does not answer, or its own settings refuse the start.
     """
 
-    def ask(node: str) -> dict[str, Any]:
-        question = {"job": request.job, "gpu": request.gpu, "environment": dict(trees[node].environment)}
-        return clients[node].ask("start", question, deadlines.PLAN)  # it may wait for the driver
+    def ask(node: str) -> StartAnswer:
+        question: StartQuestion = {
+            "job": request.job,
+            "gpu": request.gpu,
+            "environment": dict(trees[node].environment),
+        }
+        return clients[node].ask(topics.START, question, deadlines.PLAN)  # it may wait for the driver
 
     found = list(request.findings)
     for node, answer in ask_all({node: partial(ask, node) for node in trees}, only_reads=True).items():

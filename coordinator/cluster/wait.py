@@ -33,7 +33,9 @@ class EndedJob:
 
     @property
     def exit_code(self) -> int:
-        """The highest exit status of any tree; 1 if a tree was killed with its init and has none."""
+        """The highest exit status of any tree; 1 if a tree was killed together with its cw-init and so has
+        none.
+        """
         if any(one.state != wire.JobFacts.ENDED for one in self.facts.values()):
             return int(ExitCode.INTERNAL)
         return max((one.exit_code for one in self.facts.values()), default=0)

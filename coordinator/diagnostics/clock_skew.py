@@ -13,14 +13,16 @@ from cw_snapshot.storage.format.commit import snapshot_time
 
 
 def notes_of_job(repository: Repository, job: str) -> list[str]:
-    """A line for each snapshot of a job whose time can't be right."""
+    """Return a warning for each snapshot of a job whose time can't be right."""
     now = datetime.now(UTC)
     commits, _ = repository.read_commits(repository.list_snapshots(job))
     return clock_notes(in_order(commits, now), now)
 
 
 def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
-    """The notes for a new snapshot. Never raises, because the snapshot is already durable."""
+    """Return the clock warnings about a new snapshot. Never raises, because the snapshot is already
+    durable.
+    """
     with suppress(CwError):
         # Compare ids first, which costs one request. The predecessor matters only if they are out of order.
         if snapshot_time(snapshot) < max(

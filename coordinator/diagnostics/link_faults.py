@@ -1,4 +1,6 @@
-"""From the rates of a link test to the fewest parts that explain the bad ones. Pure."""
+"""Turn the rates of a link test into the fewest faulty NICs, switches and pairs that explain the
+bad paths.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from dataclasses import dataclass
 from statistics import median, median_high
 from typing import Literal
 
-from cw_snapshot.coordinator.diagnostics.link_rounds import Networks, NicPath, TestedNic
+from cw_snapshot.coordinator.diagnostics.link_rounds import Networks, NicPath, NicUnderTest
 
 LinkFaultKind = Literal["pair", "nic", "switch"]
 
@@ -16,7 +18,7 @@ LinkFaultKind = Literal["pair", "nic", "switch"]
 @dataclass(frozen=True, slots=True)
 class PathResult:
     rate: float
-    """Bytes per second; 0 with an error."""
+    """The measured bytes per second; 0 with an error."""
     error: str = ""
 
 
@@ -30,12 +32,15 @@ class LinkFault:
 
 
 def rate_text(rate: float) -> str:
-    """:param rate: bytes per second."""
+    """Format a rate in Mbit/s or Gbit/s.
+
+    :param rate: bytes per second.
+    """
     return f"{rate * 8e-9:.1f} Gbit/s" if rate >= 125e6 else f"{rate * 8e-6:.1f} Mbit/s"
 
 
 class PathComparison:
-    """The results of all paths, each held against what is usual in its network.
+    """Compares the rate of each path with the usual rate of its network.
 
     :param factor: a path is slow if the usual rate is more than this many times its own.
     """
@@ -60,13 +65,15 @@ class PathComparison:
         }
 
     def _usual(self, paths: Sequence[NicPath]) -> float:
-        """What a sixth of the paths reach. If half of the NICs are slow, as few as that are good."""
+        """Return the rate that the best sixth of the paths reach. If half of the NICs are slow, only that
+        many paths are good.
+        """
         rates = sorted(rate for path in paths if (rate := self.results[path].rate))
         # One lucky path sets no standard, unless there are only two.
         return rates[-max(len(rates) // 6, 2) if len(rates) > 2 else -1] if rates else 0.0
 
     def faults(self) -> list[LinkFault]:
-        """The dead before the slow."""
+        """Return the faults that explain the bad paths, dead ones before slow ones."""
         found = []
         for name, paths in self.paths.items():
             dead = {path for path in paths if not self.results[path].rate}
@@ -76,7 +83,7 @@ class PathComparison:
         return sorted(found, key=lambda fault: fault.state)
 
     def _fault(
-        self, network: str, kind: LinkFaultKind, nics: Sequence[TestedNic], paths: Sequence[NicPath]
+        self, network: str, kind: LinkFaultKind, nics: Sequence[NicUnderTest], paths: Sequence[NicPath]
     ) -> LinkFault:
         rate = median(self.results[path].rate for path in paths)
         if rate:
@@ -98,8 +105,8 @@ class PathComparison:
 
 def _causes(
     paths: Sequence[NicPath], bad: set[NicPath]
-) -> Iterator[tuple[LinkFaultKind, list[TestedNic], list[NicPath]]]:
-    """Suspects, each with the bad paths that it explains and no earlier one does."""
+) -> Iterator[tuple[LinkFaultKind, list[NicUnderTest], list[NicPath]]]:
+    """Yield the suspected parts, each with the bad paths that it explains and no earlier one does."""
     if not bad:
         return
     left = set(bad)
@@ -117,7 +124,9 @@ def _causes(
         yield "pair", list(pair), explained
 
 
-def _suspects(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[tuple[LinkFaultKind, set[TestedNic]]]:
+def _suspects(
+    paths: Sequence[NicPath], bad: set[NicPath]
+) -> Iterator[tuple[LinkFaultKind, set[NicUnderTest]]]:
     nics = {nic for path in paths for nic in path}
     for nic in sorted(nics):
         if not nic.carrier:
@@ -142,8 +151,8 @@ def _suspects(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[tuple[Lin
             yield "nic", {end[1]}
 
 
-def _sides(nics: set[TestedNic], good: Iterable[NicPath]) -> list[set[TestedNic]]:
-    """The sets of NICs that good paths join, smallest first."""
+def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
+    """Return the sets of NICs that are connected by good paths, smallest first."""
     side = {nic: {nic} for nic in nics}
     for one, other in good:
         if side[one] is not side[other]:

@@ -1,4 +1,4 @@
-"""The plan of a link test: which NICs talk to each other, and when. Pure."""
+"""Plan a link test: which NICs send to each other in which round."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from itertools import chain, zip_longest
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class TestedNic:
+class NicUnderTest:
     node: str
     name: str
     address: str
-    """With its prefix length."""
+    """Its IP address with the prefix length."""
     carrier: bool = True
     speed: int = 0
-    """Mbit/s, as its driver says; 0 if unknown."""
+    """Its nominal speed in Mbit/s; 0 if the driver does not tell."""
 
     @property
     def ip(self) -> str:
@@ -27,14 +27,16 @@ class TestedNic:
         return f"{self.node}:{self.name}"
 
 
-NicPath = tuple[TestedNic, TestedNic]
-"""Sender and receiver."""
-Networks = Mapping[str, Sequence[TestedNic]]
+NicPath = tuple[NicUnderTest, NicUnderTest]
+"""A sending NIC and a receiving NIC."""
+Networks = Mapping[str, Sequence[NicUnderTest]]
 
 
-def networks_of(nics: Sequence[TestedNic]) -> Networks:
-    """The subnets that join several nodes. An address that several NICs have is left out: as a rule, it is
-    that of a bridge inside each node."""
+def networks_of(nics: Sequence[NicUnderTest]) -> Networks:
+    """Group NICs by subnet, and return the subnets that join several nodes.
+
+    An address that several NICs have is left out: as a rule, it is that of a bridge inside each node.
+    """
     holders = Counter(nic.ip for nic in nics)
     found = defaultdict(list)
     for nic in sorted(nics):
@@ -49,16 +51,20 @@ def max_rounds(networks: Networks) -> int:
 
 
 def rounds(networks: Networks) -> Iterator[list[NicPath]]:
-    """Every path between NICs of different nodes in a network, once. No NIC is twice in a round."""
+    """Yield rounds that cover each path between NICs of different nodes in a network once. No NIC is twice in
+    a round.
+    """
     for parts in zip_longest(*map(_tournament, networks.values()), fillvalue=()):
         if paths := list(chain.from_iterable(parts)):
             yield paths
             yield [(receiver, sender) for sender, receiver in paths]
 
 
-def _tournament(nics: Sequence[TestedNic]) -> Iterator[Sequence[NicPath]]:
-    """The circle method: one seat stays, and the others rotate."""
-    seats: list[TestedNic | None] = [*nics, *[None] * (len(nics) % 2)]
+def _tournament(nics: Sequence[NicUnderTest]) -> Iterator[Sequence[NicPath]]:
+    """Pair every NIC with every other by the circle method of round-robin tournaments: one stays, the others
+    rotate.
+    """
+    seats: list[NicUnderTest | None] = [*nics, *[None] * (len(nics) % 2)]
     for _ in range(len(seats) - 1):
         facing = ((seats[i], seats[-1 - i]) for i in range(len(seats) // 2))
         yield [(one, other) for one, other in facing if one and other and one.node != other.node]

@@ -1,4 +1,6 @@
-"""Runs `links --test`: the command starts each round, so the nodes need no common clock."""
+"""Measure the links between nodes, for `network test`. The command starts each round, so the nodes need no
+common clock.
+"""
 
 from __future__ import annotations
 
@@ -11,29 +13,39 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.diagnostics.link_faults import LinkFault, PathComparison, PathResult
 from cw_snapshot.coordinator.diagnostics.link_rounds import (
     Networks,
     NicPath,
-    TestedNic,
+    NicUnderTest,
     max_rounds,
     networks_of,
     rounds,
 )
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    AnswerT,
+    LinkListenQuestion,
+    LinkMeasureQuestion,
+    LinkTestQuestion,
+    PathJson,
+    QuestionT,
+    Topic,
+)
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
 _SHORTEST_ROUND, _LONGEST_ROUND = 0.3, 2.0
 _SENDING, _PATIENCE = 0.25, 0.9
-"""Shares of a round: for data, and for all that a node does."""
+"""The share of a round in which data flows, and the share that a node may take for everything."""
 _FIRST_PASS = 2 / 3
 """The share of the time for measuring every path once; the rest is for repeating the bad ones."""
 _REPEATS = 3
 _OPENING, _CLOSING = 1.5, 0.5
-"""Seconds."""
+"""Seconds reserved before the first round and after the last."""
 
 
 class NoSharedNetworkError(CwError):
@@ -80,7 +92,7 @@ class LinkTestReport:
             return ExitCode.FAILURES
         return ExitCode.WARNINGS if self.faults else ExitCode.OK
 
-    def to_json(self) -> Facts:
+    def to_json(self) -> dict[str, Any]:
         found = self.comparison
         return {
             "faults": list(map(asdict, self.faults)),
@@ -100,9 +112,9 @@ class LinkTestReport:
 
 
 def round_seconds(count: int, seconds: float) -> float:
-    """The time for each of `count` rounds in a test of `seconds`.
+    """Return the time for each of `count` rounds in a test of `seconds`.
 
-    :raises TooLittleTimeError: it would be too short to measure anything.
+    :raises LinkTestTooShortError: it would be too short to measure anything.
     """
     needed = math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
     if seconds < needed:
@@ -127,8 +139,8 @@ def run_link_test(
     round_seconds(2 * (len(nodes) - 1 + len(nodes) % 2), seconds)  # even with one NIC each
     with cluster.connect(nodes) as clients:
         test = _LinkTest(clients, began + seconds - _CLOSING)
-        answers = test.ask("nics", {node: {} for node in nodes})
-        every = (TestedNic(node, **nic) for node in nodes for nic in answers[node]["nics"])
+        answers = test.ask(topics.NICS, {node: LinkTestQuestion(key=test.key) for node in nodes})
+        every = (NicUnderTest(node, **nic) for node in nodes for nic in answers[node]["nics"])
         nics = [nic for nic in every if matches_ifname(choice, nic.name)]
         networks = networks_of(nics)
         tested = {nic for members in networks.values() for nic in members}
@@ -164,7 +176,9 @@ def run_link_test(
 
 
 def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault]:
-    """Nodes that lack a NIC that most have: one that is gone, or lost its address, is on no path."""
+    """Yield a fault for each node that lacks a NIC that most nodes have. A NIC that is gone, or has lost its
+    address, is on no measured path.
+    """
     known = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
     for network, nics in networks.items():
         present = {nic.node for nic in nics}
@@ -176,32 +190,35 @@ def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault
 
 
 class _LinkTest:
-    """The calls to the agents, none of which outlasts the deadline."""
+    """Makes a link test's calls to the agents. None of them outlasts the deadline."""
 
     def __init__(self, clients: Mapping[str, AgentClient], deadline: float) -> None:
         self._clients, self._deadline = clients, deadline
-        self._key = secrets.token_hex(32)
-        self._ports: dict[TestedNic, int] = {}
-        self._unusable: dict[TestedNic, str] = {}
+        self.key = secrets.token_hex(32)
+        self._ports: dict[NicUnderTest, int] = {}
+        self._unusable: dict[NicUnderTest, str] = {}
         self.results: dict[NicPath, PathResult] = {}
         self.tries: Counter[NicPath] = Counter()
 
     def _seconds_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
-    def ask(self, topic: str, questions: Mapping[str, Facts]) -> dict[str, Facts]:
-        def one(node: str) -> Facts:
+    def ask(self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]) -> dict[str, AnswerT]:
+        def one(node: str) -> AnswerT:
             limit = min(CALL_TIMEOUT, timedelta(seconds=self._seconds_left()))
-            return self._clients[node].ask(topic, questions[node] | {"key": self._key}, limit)
+            return self._clients[node].ask(topic, questions[node], limit)
 
         return answers_of(ask_all({node: partial(one, node) for node in questions}))
 
-    def listen(self, nics: Sequence[TestedNic], length: float) -> None:
+    def listen(self, nics: Sequence[NicUnderTest], length: float) -> None:
         addresses: dict[str, dict[str, str]] = defaultdict(dict)
         for nic in nics:
             addresses[nic.node][nic.name] = nic.ip
-        times = {"seconds": self._seconds_left(), "patience": length}
-        answers = self.ask("link-listen", {node: {"nics": own, **times} for node, own in addresses.items()})
+        questions = {
+            node: LinkListenQuestion(nics=own, seconds=self._seconds_left(), patience=length, key=self.key)
+            for node, own in addresses.items()
+        }
+        answers = self.ask(topics.LINK_LISTEN, questions)
         for nic in nics:
             if why := answers[nic.node]["errors"].get(nic.name) if nic.carrier else "no carrier":
                 self._unusable[nic] = why
@@ -209,7 +226,7 @@ class _LinkTest:
                 self._ports[nic] = answers[nic.node]["ports"][nic.name]
 
     def measure(self, paths: Sequence[NicPath], length: float) -> bool:
-        """Run one round of at most `length` seconds; False if the time is up."""
+        """Run one round of at most `length` seconds. Return False if the test's time is up."""
         if self._seconds_left() < length:
             return False
         found, by_node = {}, defaultdict(list)
@@ -218,12 +235,17 @@ class _LinkTest:
                 found[sender, receiver] = PathResult(0, why)
             else:
                 by_node[receiver.node].append((sender, receiver))
-        times = {"seconds": length * _SENDING, "patience": length * _PATIENCE}
         questions = {
-            node: {"paths": [self._path_request(*p) for p in own], **times} for node, own in by_node.items()
+            node: LinkMeasureQuestion(
+                paths=[self._path_request(*path) for path in own],
+                seconds=length * _SENDING,
+                patience=length * _PATIENCE,
+                key=self.key,
+            )
+            for node, own in by_node.items()
         }
         try:
-            answers = self.ask("link-measure", questions)
+            answers = self.ask(topics.LINK_MEASURE, questions)
         except CwError:
             if self._seconds_left() > _SHORTEST_ROUND:
                 raise
@@ -235,10 +257,10 @@ class _LinkTest:
         self.tries.update(paths)
         return True
 
-    def _path_request(self, sender: TestedNic, receiver: TestedNic) -> Facts:
+    def _path_request(self, sender: NicUnderTest, receiver: NicUnderTest) -> PathJson:
         return {"nic": receiver.name, "address": receiver.ip, "peer": sender.ip, "port": self._ports[sender]}
 
     def close(self) -> None:
         self._deadline += _CLOSING
         with suppress(CwError):  # a node that misses this stops listening at the deadline
-            self.ask("link-close", {node: {} for node in self._clients})
+            self.ask(topics.LINK_CLOSE, {node: LinkTestQuestion(key=self.key) for node in self._clients})

@@ -1,4 +1,5 @@
-"""Whether the network between this machine and other nodes passes restored TCP connections.
+"""Check that the network between this machine and other nodes passes restored TCP connections, which have no
+SYN.
 
 Both ends take part, since a reset does not say whether the peer or a firewall sent it. The flow goes to the
 agent's own port, so that only the missing SYN sets it apart from the call that prepares it.
@@ -13,12 +14,14 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.node.monitoring.flow_probe import establish
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoQuestion
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 _CODE = "restored-flows"
 _NODES = 4
-"""How many are tried. A cluster has one kind of network."""
+"""How many nodes are tested. A few are enough, because a cluster has one kind of network."""
 _FIX = (
     "let the network pick up such flows: Calico without its eBPF mode, no firewall rule against new "
     "connections without a SYN, and net.netfilter.nf_conntrack_tcp_loose = 1; see docs/guides/kubernetes.md"
@@ -26,7 +29,7 @@ _FIX = (
 
 
 def check_flows(cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2) -> list[Finding]:
-    """For `doctor`; nothing if the cluster has no other node.
+    """Test a few nodes, and return findings for `doctor`. There are none if the cluster has no other node.
 
     :param limit: how long the echo may take.
     """
@@ -58,8 +61,12 @@ def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
             end.bind((ours, 0))
             establish(end, (), theirs)
             seconds = (CALL_TIMEOUT + limit).total_seconds()
-            question = {"own": theirs[:2], "peer": end.getsockname()[:2], "seconds": seconds}
-            if problem := client.ask("flow-echo", question)["problem"]:
+            question: FlowEchoQuestion = {
+                "own": theirs[:2],
+                "peer": end.getsockname()[:2],
+                "seconds": seconds,
+            }
+            if problem := client.ask(topics.FLOW_ECHO, question)["problem"]:
                 return _not_checked(f"node {client.node}: {problem}")
             why = _echo_failure(end, limit)
     except OSError as error:
@@ -71,7 +78,7 @@ def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
 
 
 def _echo_failure(end: socket.socket, limit: timedelta) -> str:
-    """Why no echo comes; empty if it does."""
+    """Send a byte, and return why its echo does not come; "" if it does."""
     end.settimeout(limit.total_seconds())
     try:
         end.sendall(b"?")

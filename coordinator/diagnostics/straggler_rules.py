@@ -1,4 +1,6 @@
-"""Who do all others wait for? Pure; docs/internals/stragglers.md gives the reasons for these rules."""
+"""Find the rank, node or link that all others wait for. docs/internals/stragglers.md gives the reasons for
+these rules.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +14,30 @@ from typing import Any, Literal, NamedTuple
 SLICES = 20
 MIN_SECONDS = 5
 _LATE = 0.2
-"""The share of their time that the others must lose. Equal ranks that share busy processors reach 0.14."""
+"""The share of their time that other ranks must wait for a rank to count as slow. Equal ranks that share busy
+processors reach 0.14.
+"""
 _CLEAR = 3
-"""How many times that share must exceed its own scatter."""
+"""How many times the waiting share must exceed its own scatter."""
 _SLOWER = 8
 _BUSY = 0.2
-"""The share of the time that a sender must wait for a link that is `_SLOWER` times slower."""
+"""A link counts as slow only if its sender is busy for this share of the time, and it is `_SLOWER` times
+slower than another.
+"""
 _SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Straggler:
-    """`none`: the ranks were measured, and are equal. `unknown`: the evidence says why there is no answer."""
+    """The rank, node or link that slows a job.
+
+    Kind `none` means that the ranks were measured and are equal. With `unknown`, the evidence says why there
+    is no answer.
+    """
 
     kind: Literal["rank", "node", "link", "none", "unknown"]
     node: str | None = None
-    """The node to leave. For a link, None unless the slow end is known."""
+    """The node to migrate away from. For a link, it is None unless the slow end is known."""
     rank: int | None = None
     link: str | None = None
     evidence: list[str] = field(default_factory=list)
@@ -51,11 +61,11 @@ class CollectiveMark(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CommunicatorTimes:
-    """A communicator."""
+    """The times that the ranks of one NCCL communicator have spent in collectives."""
 
     size: int
     marks: Mapping[RankId, Mapping[int, CollectiveMark]]
-    """By the number of the next collective."""
+    """Each rank's marks, by the number of the collective before which they were taken."""
     timed: bool = True
     """False once a rank has sent to itself, as in an all-to-all: NCCL then reports wrong times."""
 
@@ -75,17 +85,19 @@ class LaneStats:
     source: LinkEnd
     target: LinkEnd
     samples: int
-    """Seconds in which it delivered something."""
+    """The number of seconds in which it delivered something."""
     busy: float
     """The share of the time with chunks in flight."""
     rate: float
-    """Bytes per second of that time."""
+    """Bytes per second while it was busy."""
     chunk_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class _RankSplit:
-    """A group, divided at the widest gap between its ranks' times inside collectives."""
+    """A communicator's ranks, divided into late and waiting ones at the widest gap between their times inside
+    collectives.
+    """
 
     late: list[RankId]
     waiting: list[RankId]
@@ -108,7 +120,11 @@ def unknown(*evidence: str) -> Straggler:
 
 
 def find_straggler(groups: Sequence[CommunicatorTimes], lanes: Sequence[LaneStats]) -> Straggler:
-    """Ranks come first: a starved process also slows its lanes, but a slow link keeps all ranks waiting."""
+    """Return the slow rank or node, or else the slow link.
+
+    Ranks are checked first, because a starved process also slows its connections, while a slow link keeps all
+    ranks waiting alike.
+    """
     groups = [group for group in groups if group.size > 1]
     timed = [group for group in groups if group.timed]
     ranks = _find_slow_ranks(timed)
@@ -157,7 +173,9 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
 
 
 def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
-    """Directly or through others. The ranks of a slow node are equal among themselves."""
+    """Return the ranks that were compared with `rank`, directly or through others. That must be all, because
+    the ranks of a slow node look equal among themselves.
+    """
     found, before = {rank}, 0
     while len(found) > before:
         before = len(found)
@@ -168,7 +186,7 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
 
 
 def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
-    """That of the newer half if a rank became slow only then, else that of the whole time."""
+    """Return the split over the whole time, or over its newer half if a rank became slow only then."""
     common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
     whole, newer = _split(group, common), _split(group, common[len(common) // 2 :])
     return newer if newer and newer.steady and not (whole and whole.steady) else whole
@@ -239,7 +257,9 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
 
 
 def _is_slower(link: LaneStats, other: LaneStats) -> bool:
-    """By both measures: small chunks lower the rate, and large ones take longer."""
+    """Return whether `link` is slower both in rate and in time per chunk. Either alone misleads: small chunks
+    lower the rate, and large ones take longer.
+    """
     return link.rate * _SLOWER < other.rate and link.chunk_seconds > other.chunk_seconds * _SLOWER / 2
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.diagnostics.straggler_rules import (
     CollectiveMark,
     CommunicatorTimes,
@@ -18,7 +17,8 @@ from cw_snapshot.coordinator.diagnostics.straggler_rules import (
     find_straggler,
     unknown,
 )
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import ProcessWaits, WaitsAnswer, WaitsQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
@@ -28,7 +28,9 @@ _LONGEST_SECONDS = 600.0
 
 
 class StragglerMonitor:
-    """Keep one for as long as the job's incarnation and nodes stay the same."""
+    """Checks a job for a straggler again and again. Keep one for as long as the job's incarnation and nodes
+    stay the same.
+    """
 
     def __init__(self, job: ClusterJob, cluster: Cluster) -> None:
         self._job, self._cluster = job, cluster
@@ -36,36 +38,39 @@ class StragglerMonitor:
         self._to_clear = 0.0
 
     def check(self) -> Straggler:
-        """Judge the time since the last verdict other than `unknown`, so that no evidence counts twice."""
+        """Look for a straggler in the time since the last result other than `unknown`, so that no evidence
+        counts twice.
+        """
         now = time.monotonic()
         seconds = min(now - self._since, _LONGEST_SECONDS)
-        verdict = recent_straggler(self._job, self._cluster, seconds)
+        straggler = recent_straggler(self._job, self._cluster, seconds)
         # Within a part of one long step, even a late rank may look equal.
-        if verdict.kind == "none" and seconds < self._to_clear:
-            return unknown("too little time has passed since the last verdict")
-        if verdict.kind != "unknown":
-            self._since, self._to_clear = now, 0 if verdict.kind == "none" else seconds / 2
-        return verdict
+        if straggler.kind == "none" and seconds < self._to_clear:
+            return unknown("too little time has passed since the last result")
+        if straggler.kind != "unknown":
+            self._since, self._to_clear = now, 0 if straggler.kind == "none" else seconds / 2
+        return straggler
 
 
 def recent_straggler(job: ClusterJob, cluster: Cluster, seconds: float) -> Straggler:
-    """Judge the last `seconds`. A node that can't be asked makes the verdict `unknown`."""
-    question = {"job": job.id, "seconds": seconds}
+    """Look for a straggler in the last `seconds`. The result is `unknown` if a node can't be asked."""
+
     try:
         with cluster.connect(job.nodes) as clients:
-            calls = {
-                (node, tree): partial(clients[node].ask, "waits", question | {"tree": tree})
+            questions = {
+                (node, tree): (clients[node], WaitsQuestion(job=job.id, seconds=seconds, tree=tree))
                 for tree, node in enumerate(job.nodes)
             }
-            answers = answers_of(ask_all(calls))
+            answers = answers_of(ask_each(topics.WAITS, questions))
     except CwError as error:
         return unknown(error.message)
     return straggler_of([(node, answer) for (node, _), answer in answers.items()])
 
 
-def straggler_of(trees: Sequence[tuple[str, Facts]]) -> Straggler:
-    """:param trees: each one's node, and its
-    :func:`cw_snapshot.coordinator.node.monitoring.wait_times.of_processes`.
+def straggler_of(trees: Sequence[tuple[str, WaitsAnswer]]) -> Straggler:
+    """Find the straggler in the wait times of all trees.
+
+    :param trees: each tree's node, and the wait times that it has reported.
     """
     if silent := [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]:
         return unknown(*silent)
@@ -73,12 +78,14 @@ def straggler_of(trees: Sequence[tuple[str, Facts]]) -> Straggler:
     return find_straggler(_groups(processes), list(_lanes(processes)))
 
 
-def _groups(processes: Sequence[tuple[str, Facts]]) -> list[CommunicatorTimes]:
+def _groups(processes: Sequence[tuple[str, ProcessWaits]]) -> list[CommunicatorTimes]:
     found: dict[tuple[str, int], dict[RankId, dict[int, CollectiveMark]]] = defaultdict(dict)
     untimed = set()
     for node, process in processes:
         comms, number = process.get("communicators", []), process["rank"]
-        if comms and number is None:
+        if not comms:
+            continue
+        if number is None:
             number = max(comms, key=lambda comm: comm["ranks"])["rank"]
         untimed |= {comm["id"] for comm in comms if comm.get("sent_to_itself")}
         for comm in comms:
@@ -89,7 +96,7 @@ def _groups(processes: Sequence[tuple[str, Facts]]) -> list[CommunicatorTimes]:
     return [CommunicatorTimes(size, marks, name not in untimed) for (name, size), marks in found.items()]
 
 
-def _lanes(processes: Sequence[tuple[str, Facts]]) -> Iterator[LaneStats]:
+def _lanes(processes: Sequence[tuple[str, ProcessWaits]]) -> Iterator[LaneStats]:
     ends = [(LinkEnd(node, lane["nic"]), lane) for node, one in processes for lane in one.get("lanes", [])]
     targets = {lane["id"]: end for end, lane in ends if lane["role"] == "receive"}
     for end, lane in ends:

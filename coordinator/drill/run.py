@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobStore
@@ -90,7 +91,7 @@ def check_free_memory(commit: Commit) -> None:
 
     :raises NoRoomForDrillError: the drill would leave running jobs short of memory.
     """
-    needed = commit.summary.get("take", {}).get("pages", {}).get("seen_bytes", 0)
+    needed = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
     available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
     if needed > _SHARE * available:
         raise NoRoomForDrillError(

@@ -13,6 +13,8 @@ import numpy as np
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.protocol.messages.records import JobFields
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.export.folder import CriuExport
 from cw_snapshot.storage.catalog.repository import Repository
@@ -93,7 +95,8 @@ def export_snapshot(
     for path in folders.values():
         if path.exists():
             raise ExportExistsError(path=path)
-    job = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
+    summary = summary_of(commit)
+    job: JobFields = summary.get("cluster_job") or summary.get("job") or {}
     index = repository.load_index()
     readers = {name: open_tree(repository, node.ref, index=index) for name, node in wanted.items()}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from cw_snapshot.coordinator.inspect.risk import TimelineEvent
 from cw_snapshot.coordinator.open_repository import open_repository
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
@@ -115,7 +116,7 @@ def recent_snapshots(
 
 
 def _event(commit: Commit, outcome: str) -> TimelineEvent:
-    taken = commit.summary.get("take") or {}
+    taken = summary_of(commit).get("take") or {}
     pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
     event = TimelineEvent(
         commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""

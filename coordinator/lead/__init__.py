@@ -1,4 +1,4 @@
-"""What the command does for the whole job: conducting takes and restores, placing trees.
+"""Holds only `reports.py`, whose module name is fixed: pickled reports cross releases under it.
 
-Leaves all work on a tree's processes to node/.
+Takes and restores are in coordinator/operations/.
 """

@@ -11,15 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
+from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TakenTree, TreeReportJson
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
-
-
-def _of_all(facts: Mapping[str, Facts], key: str) -> list[Any]:
-    return [one for told in facts.values() for one in told.get(key, ())]
 
 
 @dataclass(slots=True)
@@ -27,35 +24,39 @@ class TakePlan:
     """What a take would find and cost."""
 
     job: str
-    nodes: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """The single-node `take --plan` document by node, or by tree if a node has several."""
+    nodes: dict[str, TreeReportJson] = field(default_factory=dict)
+    """The single-node `take --plan` document, by node, or by tree if a node has several."""
     local: TreeTakeReport | None = None
-    """The full account, where the tree is on this machine."""
+    """The tree's detailed report, if the tree is on this machine."""
 
     @property
     def pause_seconds(self) -> float:
-        """All trees stay paused until the slowest has its shadows."""
-        return max(float(node["predicted"]["pause_seconds"]) for node in self.nodes.values())
+        """The predicted pause: that of the slowest tree, because all stay paused until it has its shadows."""
+        return max(float(predicted["pause_seconds"]) for predicted in self._predictions)
 
     @property
     def durable_seconds(self) -> float:
-        return max(float(node["predicted"]["durable_seconds"]) for node in self.nodes.values())
+        return max(float(predicted["durable_seconds"]) for predicted in self._predictions)
 
-    def findings(self, member: str) -> list[Finding]:
-        return [Finding.from_json(finding) for finding in self.nodes[member]["findings"]]
+    @property
+    def _predictions(self) -> list[PredictionJson]:
+        return [node["predicted"] for node in self.nodes.values() if node["predicted"]]
+
+    def findings(self, participant: str) -> list[Finding]:
+        return [Finding.from_json(finding) for finding in self.nodes[participant]["findings"]]
 
     def refused(self, *, force: bool) -> bool:
-        """Whether the take would be refused."""
-        return any(remaining_refusals(self.findings(member), force=force) for member in self.nodes)
+        """Return whether the take would be refused."""
+        return any(remaining_refusals(self.findings(participant), force=force) for participant in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
         more = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
-        return self.local.to_json() if self.local else {"job": self.job, "nodes": self.nodes, **more}
+        return {**self.local.to_json()} if self.local else {"job": self.job, "nodes": self.nodes, **more}
 
 
 @dataclass(slots=True)
 class TakeReport:
-    """A take, as far as it got."""
+    """The result of a take, as far as it got."""
 
     job: str
     snapshot: str = ""
@@ -63,22 +64,22 @@ class TakeReport:
     pause_seconds: float | None = None
     """The longest pause of any tree; None with `--stop`."""
     paused_at: float | None = None
-    """When the members were told to stop, in seconds since the epoch."""
+    """When the participants were told to stop, in seconds since the epoch."""
     node_times: dict[str, dict[str, float]] = field(default_factory=dict)
-    """By member: seconds after its own stop at which it reached each point of the pause."""
-    node_facts: dict[str, Facts] = field(default_factory=dict)
+    """For each participant, the seconds after its own stop at which it reached each point of the pause."""
+    node_facts: dict[str, TakenTree] = field(default_factory=dict)
     phase_ends: dict[str, float] = field(default_factory=dict)
-    """Seconds from the start until all members had finished each phase."""
+    """Seconds from the start until all participants had finished each phase."""
     phase_durations: dict[str, float] = field(default_factory=dict)
     durable_seconds: float = 0.0
     recoverable_seconds: float | None = None
-    """None unless the snapshot is in the caches of two nodes."""
+    """Seconds until the snapshot was in the caches of two nodes; None if it was not cached."""
     stopped_job: bool = False
-    retries: list[Facts] = field(default_factory=list)
+    retries: list[dict[str, str]] = field(default_factory=list)
     """What ended each earlier attempt."""
     notes: list[str] = field(default_factory=list)
     local: TreeTakeReport | None = None
-    """The full account, where the tree is on this machine."""
+    """The tree's detailed report, if the tree is on this machine."""
 
     @property
     def findings(self) -> list[Finding]:
@@ -86,8 +87,8 @@ class TakeReport:
         if self.local:
             return self.local.findings
         return [
-            Finding.from_json(found).at(member)
-            for member, facts in self.node_facts.items()
+            Finding.from_json(found).at(participant)
+            for participant, facts in self.node_facts.items()
             for found in facts["findings"]
         ]
 
@@ -98,11 +99,13 @@ class TakeReport:
     @property
     def pages(self) -> dict[str, int]:
         """The page counters of all trees, added up."""
-        stats = [facts["stats"] for facts in self.node_facts.values()]
+        stats: list[Mapping[str, Any]] = [facts["stats"] for facts in self.node_facts.values()]
         return {key: sum(one[key] for one in stats) for key in stats[0]} if stats else {}
 
     def warn(self, code: str, text: str) -> None:
-        """Add a warning where readers of this kind of document look for it."""
+        """Add a warning: to the findings for a job on this machine, and to the notes for a job in a
+        cluster.
+        """
         if self.local:
             self.local.findings.append(Finding(code, Severity.WARNING, text))
         else:
@@ -117,7 +120,7 @@ class TakeReport:
             "phase_durations": self.phase_durations,
         }
         if self.local:
-            return self.local.to_json() | common
+            return {**self.local.to_json(), **common}
         return common | {
             "pause_seconds": self.pause_seconds,
             "durable_seconds": self.durable_seconds,
@@ -135,7 +138,7 @@ class TakeReport:
 
 @dataclass(slots=True)
 class RestoreReport:
-    """A restore, as far as it got."""
+    """The result of a restore, as far as it got."""
 
     job: str
     snapshot: str
@@ -143,12 +146,12 @@ class RestoreReport:
     incarnation: int = 0
     trees: list[dict[str, Any]] = field(default_factory=list)
     """In a cluster: each tree's old and new node and addresses."""
-    node_facts: dict[str, Facts] = field(default_factory=dict)
+    node_facts: dict[str, RestoredTree] = field(default_factory=dict)
     phase_ends: dict[str, float] = field(default_factory=dict)
     phase_durations: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     start_findings: list[dict[str, Any]] = field(default_factory=list)
-    """About its new place, as its record keeps them."""
+    """The findings about the job's new nodes or containers, in the form that its record keeps."""
 
     @property
     def log_begin(self) -> int | None:
@@ -162,9 +165,9 @@ class RestoreReport:
             "incarnation": self.incarnation,
             "phase_durations": self.phase_durations,
             "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in self.node_facts.values()),
-            "findings": _of_all(self.node_facts, "findings"),
+            "findings": [one for tree in self.node_facts.values() for one in tree.get("findings", ())],
             "start_findings": self.start_findings,
-            "files": _of_all(self.node_facts, "files"),
+            "files": [one for tree in self.node_facts.values() for one in tree.get("files", ())],
             "notes": self.notes,
         }
         if self.in_cluster:
@@ -173,10 +176,13 @@ class RestoreReport:
                 "node_facts": self.node_facts,
                 "phase_seconds": self.phase_ends,
             }
-        facts = next(iter(self.node_facts.values()), {})
+        tree = next(iter(self.node_facts.values()), RestoredTree())
         seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
         seconds.pop(Phase.COMPLETE, None)  # mostly cleaning up, which this field never counted
-        unknown: Facts = {"pid": 0, "log": "", "owner": None, "uids": []}
-        return (
-            common | {key: facts.get(key, none) for key, none in unknown.items()} | {"phase_seconds": seconds}
-        )
+        return common | {
+            "pid": tree.get("pid", 0),
+            "log": tree.get("log", ""),
+            "owner": tree.get("owner"),
+            "uids": tree.get("uids", []),
+            "phase_seconds": seconds,
+        }

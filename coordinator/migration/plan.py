@@ -1,11 +1,11 @@
-"""Where a move goes, how long it will pause the job, and its report. Pure."""
+"""A migration's request, its choice of spare nodes, and its report with the predicted pause."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any, Literal, get_args
 
-from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -14,16 +14,13 @@ from cw_snapshot.snapshot.findings import Finding
 
 _FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
 """Rough estimates for criu's dump and restore and the phases' round trips; not fitted to measurements."""
-_SUMS = (
-    "bytes",
-    "changing_bytes",
-    "ahead_bytes",
-    "changed_bytes",
-    "wire_bytes",
-    "adopted_bytes",
-    "poured_bytes",
-)
-TREE_FIELDS = (*_SUMS, "processes", "link_bytes_per_second", "ahead_pause_seconds")
+_Summed = Literal[
+    "bytes", "changing_bytes", "ahead_bytes", "changed_bytes", "wire_bytes", "adopted_bytes", "poured_bytes"
+]
+_Figure = Literal[_Summed, "processes", "link_bytes_per_second", "ahead_pause_seconds"]
+_SUMS: tuple[_Summed, ...] = get_args(_Summed)
+TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
+"""The keys of `TreeFigures` in the report's order. They are literals so that mypy checks their use."""
 
 
 class NoSpareError(CwError):
@@ -38,18 +35,21 @@ class NoSpareError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class MigrationRequest:
-    """What the user asks for."""
+    """The options of `cw-snapshot migrate`."""
 
     job: str
     sources: Sequence[str]
     destinations: Sequence[str] = ()
-    """One for each source; none to choose spares."""
+    """One node for each source; empty to choose spares."""
     interface: str | None = None
     """The sources' interface for the pages; None for the first that is not for management."""
     force: bool = False
 
     def check(self, job: ClusterJob) -> None:
-        """:raises UsageError: the nodes don't fit the job."""
+        """Check the sources and destinations against the job's nodes.
+
+        :raises UsageError: the nodes don't fit the job.
+        """
         nodes = ", ".join(dict.fromkeys(job.nodes))
         if strangers := [node for node in self.sources if node not in job.nodes]:
             raise UsageError(what=f"job {job.id} runs on {nodes}, not on {', '.join(strangers)}")
@@ -60,7 +60,8 @@ class MigrationRequest:
 
 
 def choose_spares(job: str, count: int, answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-    """The first idle nodes that the job has never left: it may have left because they were sick.
+    """Return the first `count` idle nodes that the job has never been on: it may have left a node because
+    that was sick.
 
     :raises NoSpareError: there are fewer than `count`.
     """
@@ -83,24 +84,26 @@ def _not_spare(answer: wire.NodeFacts | CwError) -> str:
 
 @dataclass(slots=True)
 class MigrationReport:
-    """A move, or its plan, as far as it got (docs/reference/json.md)."""
+    """The result of a migration or its dry run, as far as it got."""
 
     job: str
     operation: str | None = None
-    trees: list[Facts] = field(default_factory=list)
-    """The moving ones."""
+    trees: list[dict[str, Any]] = field(default_factory=list)
+    """One entry for each migrating tree."""
     findings: list[Finding] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     pause_seconds: float | None = None
     phase_seconds: Mapping[str, float] = field(default_factory=dict)
     snapshot: str | None = None
-    """The one by which the job was restarted, if it could not move alive."""
-    retries: list[Facts] = field(default_factory=list)
+    """The snapshot from which the job was restarted, if it could not be migrated live."""
+    retries: list[dict[str, str]] = field(default_factory=list)
     """What ended each earlier attempt."""
 
     @property
     def predicted_pause_seconds(self) -> float | None:
-        """Of the slowest tree. Trees of one node measure their link together, so each knows its share."""
+        """The predicted pause of the slowest tree. Trees of one node measure their link at the same time, so
+        each rate is that tree's share.
+        """
         each = [
             _FIXED_SECONDS
             + _PROCESS_SECONDS * t["processes"]
@@ -110,7 +113,7 @@ class MigrationReport:
         ]
         return round(max(each), 3) if each else None
 
-    def to_json(self) -> Facts:
+    def to_json(self) -> dict[str, Any]:
         known = [key for key in _SUMS if self.trees and all(key in tree for tree in self.trees)]
         return {
             "job": self.job,

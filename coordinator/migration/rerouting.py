@@ -1,7 +1,8 @@
-"""The addresses of a job in a move: what each tree must rewrite, translate and redirect. Pure.
+"""Compute which addresses each tree must rewrite, translate and redirect in a migration. This module does no
+I/O.
 
-All remote addresses that come in are real ones (snapshot/network/translation/real_addresses.py), so each
-means one node.
+The remote addresses that it gets are already resolved to real ones
+(snapshot/network/translation/real_addresses.py), so each means one node.
 """
 
 from __future__ import annotations
@@ -17,35 +18,35 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
-from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges
 from cw_snapshot.snapshot.tcp import in_transit
 from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
 Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
-"""Those of each moving tree, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them."""
+"""The sockets of each migrating tree, as snapshot/metadata/describe.py lists them."""
 
 _ANY = str(ip_address(0))
 _CONNECTING = f"{TcpState.SYN_SENT:d}"
 _RECEIVING = ("established", f"{TcpState.FIN_WAIT1:d}", f"{TcpState.FIN_WAIT2:d}")
-"""States, as in `Sockets`."""
+"""The socket states in which data may still arrive."""
 _Port = tuple[str, str, int]
 """Kind, address and port."""
 
 
 @dataclass(frozen=True, slots=True)
 class _RoutingInputs:
-    """What all trees' routes are made from."""
+    """The data from which the routes of all trees are computed."""
 
     sockets: Sockets
     after: ClusterJob
     peers: dict[str, list[Flow]]
-    """TCP connections to moving trees as their other ends have them, by those ends' address."""
+    """TCP connections to migrating trees as their other ends see them, by those ends' address."""
     outside: dict[int, list[Flow]]
-    """The TCP connections of each moving tree that can't be kept."""
+    """The TCP connections of each migrating tree that can't be kept."""
 
 
 class Rerouting:
-    """One move of a job.
+    """Computes the address changes of one migration.
 
     :param moves: the destination of each source node.
     :param interfaces: of the job's nodes and the destinations.
@@ -57,7 +58,7 @@ class Rerouting:
         self._job, self._moves = job, moves
         self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
         self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
-        # An address that every node has, such as docker0's, does not move.
+        # An address that every node has, such as docker0's, stays as it is.
         self._new = {old: new for own in self._own.values() for old, new in own.items() if old != new}
         taken = {address for node in moves.values() for address in self._addresses[node]}
         self._retired = sorted(taken & set(job.former_addresses))
@@ -68,11 +69,11 @@ class Rerouting:
         return self._new.get(address, address)
 
     def address_tables(self, tree: int) -> AddressTables:
-        """How a moving tree's images change."""
+        """Return the address changes to make in a migrating tree's criu images."""
         return AddressTables(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
 
     def findings(self, sockets: Sockets) -> list[Finding]:
-        """What the move would break."""
+        """Return findings about the sockets and addresses that the migration would break."""
         found = [finding for tree in sockets for finding in self._findings(tree, sockets)]
         if lost := [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]:
             found.append(
@@ -82,7 +83,7 @@ class Rerouting:
                     "other ranks ran on the destination before the job was restored: new connections to "
                     "their old address will no longer reach them",
                     ", ".join(f"{a} leads to {self._job.former_addresses[a]}" for a in lost),
-                    "if the job still dials that address, for example as MASTER_ADDR, move to another node",
+                    "if the job still dials that address, for example as MASTER_ADDR, choose another node",
                 )
             )
         return list(dict.fromkeys(found))
@@ -98,7 +99,7 @@ class Rerouting:
                     Severity.REFUSAL,
                     f"the job uses an address of {node} for which {self._moves[node]} has no counterpart",
                     where,
-                    "move to a node with the same interfaces and address families",
+                    "migrate to a node with the same interfaces and address families",
                 )
             elif flow in outside:
                 yield _outside(flow.kind, f"{where} -> {flow.remote}:{flow.remote_port}")
@@ -122,16 +123,18 @@ class Rerouting:
                 yield flow
 
     def refuse_lost(self, sockets: Sockets, ends: Sequence[InTransitEnd]) -> list[str]:
-        """Judge the dumped trees, and the connection ends that their dumps have left out.
+        """Check the dumped trees' sockets, and the connection ends that their dumps have left out.
 
-        :returns: the connections to the outside, which the move would reset.
+        :returns: the connections to the outside, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
         """
         ours = {address for node in self._job.nodes for address in self._addresses[node]}
         queued = [one for one in ends if one.queued and not one.empty]
         in_transit.refuse(one for one in queued if one.within_node or one.remote in ours)
         if ends:  # the trees that stay check for themselves
-            flows = (f for told in sockets.values() for f, state in _flows(told) if state in _RECEIVING)
+            flows = (
+                f for described in sockets.values() for f, state in _flows(described) if state in _RECEIVING
+            )
             in_transit.refuse(
                 in_transit.awaited(ends, {(flow.local_port, flow.remote_port) for flow in flows})
             )
@@ -139,9 +142,9 @@ class Rerouting:
         held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
         return held + in_transit.evidence_lines(queued)
 
-    def routes(self, tree: int, sockets: Sockets) -> dict[str, Any]:
-        """What :class:`cw_snapshot.snapshot.network.routes.TreeRoutes` needs for any tree of the job, as
-        JSON.
+    def routes(self, tree: int, sockets: Sockets) -> RouteChanges:
+        """Return the changes that one tree of the job, migrating or not, must make to its address
+        translation.
         """
         survey, moving = self._inputs(sockets), self._job.nodes[tree] in self._moves
         here = self._addresses[survey.after.nodes[tree]]
@@ -164,14 +167,16 @@ class Rerouting:
         }
 
     def job_after(self, sockets: Sockets) -> ClusterJob:
-        """The job's record once the move has happened."""
+        """Return the job's record as it will be after the migration."""
         return self._inputs(sockets).after
 
     def _inputs(self, sockets: Sockets) -> _RoutingInputs:
-        """Computed once, not for each tree: this is in the pause."""
+        """Return the routing inputs. They are computed once and not for each tree, because the job is paused
+        meanwhile.
+        """
         if self._surveyed is None or self._surveyed.sockets != sockets:
             peers: dict[str, list[Flow]] = {}
-            for f in (flow for told in sockets.values() for flow, _ in _flows(told)):
+            for f in (flow for described in sockets.values() for flow, _ in _flows(described)):
                 if f.kind == "tcp" and f.remote_port and f.local in self._new:
                     mirrored = Flow(f.kind, f.remote, f.remote_port, f.local, f.local_port)
                     peers.setdefault(f.remote, []).append(mirrored)
@@ -188,10 +193,10 @@ class Rerouting:
         return self._surveyed
 
     def _ports(self, sockets: Sockets) -> Iterator[_Port]:
-        """Where the moving trees can be reached before the move."""
-        for tree, told in sockets.items():
+        """Yield the ports at which the migrating trees can be reached before the migration."""
+        for tree, described in sockets.items():
             own = [address for address in self._own[self._job.nodes[tree]] if address in self._new]
-            for flow, state in _flows(told):
+            for flow, state in _flows(described):
                 if flow.kind == "udp" or state == "listening":
                     for address in own:
                         if flow.local in (address, "::") or (flow.local == _ANY and ":" not in address):
@@ -225,7 +230,7 @@ class Rerouting:
 
 
 def _listed(redirects: Iterator[Redirect]) -> list[list[Any]]:
-    """As JSON. Of two trees that had a port at one address, the first keeps it."""
+    """Return redirects as JSON. Of two trees that had a port at one address, the first keeps it."""
     found: dict[_Port, Redirect] = {}
     for each in redirects:
         found.setdefault(each[:3], each)
@@ -233,14 +238,14 @@ def _listed(redirects: Iterator[Redirect]) -> list[list[Any]]:
 
 
 def _flows(sockets: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Flow, str]]:
-    """The open TCP and UDP sockets that have a port, with their state."""
-    for told in sockets:
+    """Yield the open TCP and UDP sockets that have a port, with their state."""
+    for described in sockets:
         if (
-            told["kind"] in ("tcp", "udp")
-            and told["state"] != "closed"
-            and (flow := flow_of(told)).local_port
+            described["kind"] in ("tcp", "udp")
+            and described["state"] != "closed"
+            and (flow := flow_of(described)).local_port
         ):
-            yield flow, told["state"]
+            yield flow, described["state"]
 
 
 def _outside(kind: str, evidence: str) -> Finding:
@@ -250,7 +255,7 @@ def _outside(kind: str, evidence: str) -> Finding:
     return Finding(
         "tcp-outside",
         Severity.REFUSAL,
-        "a connection to a process outside the job can't move: it would be reset",
+        "a connection to a process outside the job can't be migrated: it would be reset",
         evidence,
         "close it first, or pass --force if the program reconnects",
     )

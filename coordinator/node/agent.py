@@ -62,10 +62,10 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
-"""The settings that a worker gets from its agent, wherever that has read them."""
+"""Matches the settings that a worker gets from its agent, wherever the agent has read them from."""
 _S3 = ("cw_snapshot.storage.backends.s3_open",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
-"""Who has made the call that this thread answers."""
+"""The caller of the gRPC call that this thread is answering."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
 """An ordinary user's `stop` or `logs --tail` must not occupy a thread for long."""
 _STATES = {
@@ -87,9 +87,10 @@ class NotCoordinatorError(CwError):
 
 
 class OldEpochError(CwError):
-    """Operation {epoch} on job {job} comes too late: operation {seen} has begun on this node.
+    """An operation on job {job} was refused as stale: it has number {epoch}, and a newer one ({seen}) has
+    already begun on this node.
 
-    Fix: begin a new operation.
+    Fix: run the command again.
     """
 
     code = "old-epoch"
@@ -132,7 +133,9 @@ class Agent:
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
     def start_services(self, address: str) -> None:
-        """Start what shares the HOST:PORT of our calls: verdicts and leases by UDP, and the cache."""
+        """Start the services that share the agent's HOST:PORT: migration outcomes and leases over UDP, and
+        the cache.
+        """
         self.moves.start(address)
         self._port = int(address.rpartition(":")[2])
         self._exempt_agent_port()
@@ -142,15 +145,18 @@ class Agent:
             cache_service.start(self._node, self._settings, address)
 
     def _exempt_agent_port(self) -> None:
-        """A command on this node must reach the agents of nodes that a job has left, or they could never be
-        spares again. They most likely have our port."""
+        """Exempt the agents' port from the redirection of restored jobs' old addresses.
+
+        A command on this node must reach the agents of nodes that a job has left, or they could never be
+        spares again. They most likely have our port.
+        """
         if self._port:
             old_addresses.exempt_port(self._port)
 
     def authenticate(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
-        """Who calls, from where, and for whom.
+        """Check the caller's certificate. Return who calls, from where, and for whom.
 
-        :raises NotCoordinatorError: that caller may not.
+        :raises NotCoordinatorError: the certificate is not a coordinator's.
         """
         caller = {"via": "agent", "address": context.peer()}
         try:
@@ -162,8 +168,11 @@ class Agent:
         return {**caller, **told, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
-        """Whether `request.job` runs comes from its own records, not from the index. If one of them is
-        damaged there is no answer, since "no" could start the job twice."""
+        """Describe this node, and say whether `request.job` runs here.
+
+        That comes from the job's own records, not from the index. If one of them is damaged the call fails,
+        since a wrong "no" could start the job twice.
+        """
         state_dir, job = self._settings.state_dir, request.job
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         runs = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
@@ -258,7 +267,9 @@ class Agent:
         return wire.Reply(json=json.dumps(answer))
 
     def forget_old_addresses(self) -> None:
-        """Delete the tables of restored jobs that have ended here: they redirect the whole node's traffic."""
+        """Delete the nftables tables of restored jobs that have ended here, because they redirect the whole
+        node's traffic.
+        """
         for job in old_addresses.jobs_with_tables():
             # A job that is just being restored has a table before it has a record.
             if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
@@ -383,7 +394,7 @@ def _job_facts(view: JobView) -> wire.JobFacts:
 
 
 def _forward(messages: Iterator[wire.ToNode], frames: FramedSocket) -> None:
-    """Relay from the coordinator to the worker while both are there. Returns when the coordinator is done."""
+    """Relay messages from the coordinator to the worker. Return when the coordinator has stopped sending."""
     with suppress(grpc.RpcError, OSError, Exception):
         for message in messages:
             frames.send(message)
@@ -404,6 +415,6 @@ def _check_caller(context: grpc.ServicerContext) -> None:
 
 
 def _fail_call(context: grpc.ServicerContext, error: BaseException) -> None:
-    """End a call with an error of ours; the text is what :mod:`remote_errors` reads."""
+    """End a gRPC call with one of our errors, encoded as :mod:`remote_errors` reads it."""
     context.set_code(grpc.StatusCode.FAILED_PRECONDITION)
     context.set_details(remote_errors.to_text(error))

@@ -1,4 +1,6 @@
-"""The agent's side of its cache: the coordinator's questions, and clearing out what ended jobs have left."""
+"""The agent's side of its cache: it answers the coordinator's questions, and clears out what ended jobs have
+left.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import assert_never
 
 from cw_snapshot.coordinator.cache.node_cache import (
     DURABLE,
@@ -23,7 +26,16 @@ from cw_snapshot.coordinator.cache.node_cache import (
 )
 from cw_snapshot.coordinator.cache.peers import CacheServer
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    CacheAnswer,
+    CacheEntryJson,
+    CacheFill,
+    CacheLook,
+    CachePinning,
+    CachePut,
+    CacheQuestion,
+    CacheSettle,
+)
 from cw_snapshot.coordinator.records.jobs.local import JobState, tree_stores
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
@@ -52,90 +64,102 @@ def start(node: str, settings: Settings, address: str) -> None:
 
 
 def sweep(cache: NodeCache, state_dir: Path, now: float) -> None:
-    """Let the pins of jobs that don't run here expire. Slowly: a job that waits for its recovery looks like
-    one that has failed. A pin's modification time says when its job was last seen."""
+    """Expire the cache entries of jobs that don't run here.
+
+    That takes hours, because a job that waits for its recovery looks like one that has failed. A pin's
+    modification time says when its job was last seen.
+    """
     with cache.locked():
-        for shelf in cache.entries():
+        for entry in cache.entries():
             with suppress(CwError):  # a damaged record
-                if not shelf.busy:
-                    _expire(shelf, state_dir, now)
+                if not entry.busy:
+                    _expire(entry, state_dir, now)
 
 
-def _expire(shelf: CacheEntry, state_dir: Path, now: float) -> None:
-    if not shelf.pinned:
-        if now - shelf.folder.stat().st_mtime > _IDLE_AFTER.total_seconds():
-            shelf.remove()
+def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
+    if not entry.pinned:
+        if now - entry.folder.stat().st_mtime > _IDLE_AFTER.total_seconds():
+            entry.remove()
         return
-    trees = [store.find(shelf.job) for store in tree_stores(state_dir).values() if store.knows(shelf.job)]
-    unseen = timedelta(seconds=now - (shelf.folder / PIN).stat().st_mtime)
+    trees = [store.find(entry.job) for store in tree_stores(state_dir).values() if store.knows(entry.job)]
+    unseen = timedelta(seconds=now - (entry.folder / PIN).stat().st_mtime)
     finished = all(tree.state is JobState.ENDED and not (tree.exit_code or tree.signal) for tree in trees)
     if any(tree.runs for tree in trees):
-        os.utime(shelf.folder / PIN, (now, now))
-        (shelf.folder / IDLE).unlink(missing_ok=True)
+        os.utime(entry.folder / PIN, (now, now))
+        (entry.folder / IDLE).unlink(missing_ok=True)
     elif unseen > _GONE_AFTER:
-        shelf.remove()
-    elif trees and PARTNER not in shelf.flags and (finished or unseen > _IDLE_AFTER):
-        shelf.set_flag(IDLE)
+        entry.remove()
+    elif trees and PARTNER not in entry.flags and (finished or unseen > _IDLE_AFTER):
+        entry.set_flag(IDLE)
 
 
-def look(node: str, settings: Settings, question: Facts) -> Facts:
-    """The `shelves` of `job` (null: of all), the `limit`, and `port` and `key` for reading."""
+def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswer:
+    """Run the question's step."""
+    if question["step"] == "look":
+        return _look(node, settings, question)
+    if question["step"] == "put":
+        _put(node, settings, question)
+    elif question["step"] == "fill":
+        _fill(node, settings, question)
+    elif question["step"] == "pin":
+        _pin(node, settings, question)
+    elif question["step"] == "settle":
+        _settle(node, settings, question)
+    else:
+        assert_never(question)
+    return {}
+
+
+def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
+    """List the cache's entries, with its size limit and how other nodes can read from it."""
     cache, job = NodeCache.of(node, settings), question["job"]
     with cache.locked():
-        shelves = [
+        entries: list[CacheEntryJson] = [
             {"name": s.name, "pin": s.read_pin(), "flags": s.flags, "busy": s.busy, "objects": s.objects()}
             for s in cache.entries(job)
         ]
     server = _servers[node]
-    return {"limit": cache.limit, "port": server.port, "key": server.key(job or "").hex(), "shelves": shelves}
+    return {"limit": cache.limit, "port": server.port, "key": server.key(job or "").hex(), "shelves": entries}
 
 
-def put(node: str, settings: Settings, question: Facts) -> Facts:
-    """Put the object `name` with `data` (base64) on `shelf` of `job`."""
-    shelf = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
-    with shelf.in_use():
-        shelf.put(question["name"], b64decode(question["data"]))
-    return {}
+def _put(node: str, settings: Settings, question: CachePut) -> None:
+    """Store one object in a cache entry."""
+    entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
+    with entry.in_use():
+        entry.put(question["name"], b64decode(question["data"]))
 
 
-def fill(node: str, settings: Settings, question: Facts) -> Facts:
-    """Get all objects of `where` (`CacheLocations`) onto `shelf` of `job`; from `store` if no cache has
-    them.
-    """
-    shelf = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
+def _fill(node: str, settings: Settings, question: CacheFill) -> None:
+    """Fetch objects into a cache entry: from other nodes' caches, or from the store if none has them."""
+    entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     where = CacheLocations(**question["where"])
-    with shelf.in_use(), closing(NearestFirstBackend(question["store"], where)) as source:
+    with entry.in_use(), closing(NearestFirstBackend(question["store"], where)) as source:
         missing = {
-            name: size for name, (size, _) in where.objects.items() if not shelf.link_existing(name, size)
+            name: size for name, (size, _) in where.objects.items() if not entry.link_existing(name, size)
         }
         with ThreadPoolExecutor(_FETCHERS, "cache-fill") as pool:
-            list(pool.map(lambda name: shelf.put(name, source.get_range(name, 0, missing[name])), missing))
-    return {}
+            list(pool.map(lambda name: entry.put(name, source.get_range(name, 0, missing[name])), missing))
 
 
-def pin(node: str, settings: Settings, question: Facts) -> Facts:
-    """Give `shelf` of `job` its `pin`, provided that it has all of `names`. A `partner` runs no tree."""
-    shelf = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
-    with shelf.in_use():
-        if missing := set(question["names"]) - shelf.objects().keys():
+def _pin(node: str, settings: Settings, question: CachePinning) -> None:
+    """Pin a cache entry against eviction, provided that it has all the named objects."""
+    entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
+    with entry.in_use():
+        if missing := set(question["names"]) - entry.objects().keys():
             raise ObjectMissingError(name=min(missing), store="the cache")
         if question["partner"]:
-            shelf.set_flag(PARTNER)
-        shelf.pin(question["pin"])
-    return {}
+            entry.set_flag(PARTNER)
+        entry.pin(question["pin"])
 
 
-def settle(node: str, settings: Settings, question: Facts) -> Facts:
-    """`remove` some shelves of `job`, and flag others as `durable` or `superseded`."""
+def _settle(node: str, settings: Settings, question: CacheSettle) -> None:
+    """Remove some of a job's cache entries, and flag others as durable or superseded."""
     cache = NodeCache.of(node, settings)
     with cache.locked():
-        for shelf in cache.entries(question["job"]):
-            for flag in (DURABLE, SUPERSEDED):
-                if shelf.name in question.get(flag, ()):
-                    shelf.set_flag(flag)
-            if shelf.name in question.get("remove", ()):
-                shelf.remove()
-    return {}
-
-
-STEPS = {step.__name__: step for step in (look, put, fill, pin, settle)}
+        for entry in cache.entries(question["job"]):
+            if entry.name in question.get("durable", ()):
+                entry.set_flag(DURABLE)
+            if entry.name in question.get("superseded", ()):
+                entry.set_flag(SUPERSEDED)
+            if entry.name in question.get("remove", ()):
+                entry.remove()

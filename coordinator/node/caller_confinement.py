@@ -1,4 +1,6 @@
-"""What confines an ordinary user who calls the agent. A job that the user starts or restores stays within."""
+"""Keep a job that an ordinary user starts or restores through the agent within that user's own
+confinement.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +36,10 @@ def _differs(peer: SocketPeer, link: str) -> bool:
 
 
 def refuse_non_local_user(peer: SocketPeer) -> None:
-    """A uid means a user of this machine only outside containers.
+    """Check that the caller is an ordinary user of this machine. Inside a container, a uid does not mean such
+    a user.
 
-    :raises CallerRefusedError: the caller is no such user.
+    :raises CallerRefusedError: the caller is in a container or a job, is root, or has several uids.
     """
     from cw_snapshot.snapshot.runtimes.lookup import of_pid
 
@@ -48,7 +51,10 @@ def refuse_non_local_user(peer: SocketPeer) -> None:
 
 
 def refuse_sandbox(peer: SocketPeer) -> None:
-    """:raises CallerRefusedError: a job would not inherit something that restricts the caller."""
+    """Check that the caller is not in a namespace or seccomp sandbox that its job would escape.
+
+    :raises CallerRefusedError: a job would not inherit something that restricts the caller.
+    """
     # Entering it is no way out: root would then find its files through mounts that a user may have chosen.
     if _differs(peer, "ns/mnt") and step_daemon(peer.pid):
         raise CallerRefusedError(
@@ -80,7 +86,7 @@ def join_cgroups(peer: SocketPeer) -> None:
 
 
 def caller_context_of(peer: SocketPeer, folder: int, environment: Mapping[str, str]) -> CallerContext:
-    """What a job takes from this caller."""
+    """Return what a job inherits from this caller: folder, environment, groups, limits and priorities."""
     found = inherited.of_process(peer.pid)
     peer.confirm()
     return CallerContext(peer.pid, folder, environment, found, peer.gid, peer.groups)

@@ -24,7 +24,7 @@ _XID_EVENT = 8
 _SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
 """NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT and NVML_FI_DEV_GET_GPU_RECOVERY_ACTION."""
 _MOST_EVENTS = 1000
-"""For one answer; a broken GPU can raise them without end."""
+"""The maximum number of events in one answer. A broken GPU can raise them without end."""
 
 
 class _Field(ctypes.Structure):
@@ -73,7 +73,9 @@ class _Nvml:
         return _FUNCTION_NOT_FOUND if function is None else int(function(*arguments))
 
     def _ask(self, index: int, name: str, *arguments: Any) -> bool:
-        """Whether the call worked. Older GPUs and drivers support only some."""
+        """Call an NVML function on one GPU, and return whether it worked. Older GPUs and drivers support only
+        some.
+        """
         if not self._devices[index]:
             return False
         status = self._call(f"Device{name}", self._devices[index], *arguments)
@@ -115,7 +117,9 @@ class _Nvml:
         return self._versioned(index, "GetTemperatureV", _DIE)
 
     def _slowdown(self, index: int, temperature: int) -> int:
-        """In °C; 0 if unknown. From Ada on, limits are given as values of a margin that falls with heat."""
+        """Return the temperature in °C at which a GPU throttles itself; 0 if unknown. From Ada on, NVML gives
+        it as a margin that falls with heat.
+        """
         number = c_uint()
         if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN, byref(number)) and number:
             return number.value
@@ -128,7 +132,9 @@ class _Nvml:
         return int(field.value) if known else None
 
     def _versioned(self, index: int, name: str, *given: int) -> int | None:
-        """Call with version 1 of a structure of ints: NVML_STRUCT_VERSION, `given`, and the result."""
+        """Call a function that takes version 1 of a structure of ints (NVML_STRUCT_VERSION, `given`, result),
+        and return the result.
+        """
         words = (c_int * (len(given) + 2))(0, *given)
         words[0] = ctypes.sizeof(words) | 1 << 24
         return int(words[-1]) if self._ask(index, name, words) else None

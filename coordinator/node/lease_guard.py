@@ -1,5 +1,5 @@
-"""The guard of one tree's lease, a program of its own. It reads its order from stdin, and prints `ready` or
-why it can't guard.
+"""The lease guard: a program that ends one tree when its lease runs out. It reads its request from stdin, and
+prints `ready` or why it can't guard the tree.
 
 It never kills anything. It traces cw-init with PTRACE_O_EXITKILL, so the kernel ends the tree when the guard
 dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't aim at
@@ -65,7 +65,9 @@ class _LeaseRenewer:
             threading.Thread(target=self._resolve, args=(witness,), daemon=True).start()
 
     def _resolve(self, witness: str) -> None:
-        """In a thread for each witness: the name of a dead one may take long, or come back elsewhere."""
+        """Keep resolving one witness's name. Each has its own thread, because the name of a dead node may
+        take long, or come back at another address.
+        """
         host, _, port = self._lease.witnesses[witness].rpartition(":")
         while True:
             if witness not in self.granted or now() - self.granted[witness] > _RESOLVE_SECONDS:
@@ -78,7 +80,9 @@ class _LeaseRenewer:
             time.sleep(_RESOLVE_SECONDS)
 
     def step(self, interval: float, wake: int) -> float:
-        """Ask if that is due, and wait for an answer or until `wake` is readable. Returns the deadline."""
+        """Send renewal requests if they are due, and wait for a grant or until `wake` is readable. Return the
+        lease's deadline.
+        """
         lease, links = self._lease, dict(self._links)
         if now() >= self._due:
             self._due = now() + interval
@@ -105,7 +109,9 @@ def _readable(fds: list[int], seconds: float = 0) -> bool:
 
 
 def _has_ended(init: int) -> bool:
-    """Also resumes it: a tracee stops at each signal that it has not blocked."""
+    """Return whether cw-init has exited. If it has only stopped, resume it: a tracee stops at each signal
+    that it has not blocked.
+    """
     pid, status = os.waitpid(init, os.WNOHANG)
     if pid and os.WIFSTOPPED(status):
         passed = 0 if os.WSTOPSIG(status) == signal.SIGSTOP else os.WSTOPSIG(status)
@@ -116,7 +122,7 @@ def _has_ended(init: int) -> bool:
 
 
 def _reply(text: str) -> None:
-    """Our only words to the caller, which may have died."""
+    """Write our only message to the caller, which may have died, and then close stdout and stderr."""
     with suppress(OSError):
         os.write(1, text.encode())
     null = os.open(os.devnull, os.O_WRONLY)
@@ -124,10 +130,12 @@ def _reply(text: str) -> None:
     os.dup2(null, 2)
 
 
-def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
-    """Returns when the tree has ended, or before we are tied to it."""
-    renewer, fuse = _LeaseRenewer(lease, order["tree"], order["node"], order["mark"]), _KillTimer()
-    init, pidfd, give_up = order["init"], order["pidfd"], now() + order["patience"]
+def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
+    """Get the lease, trace cw-init, and keep renewing. Return when the tree has ended, or if we could not
+    attach to it.
+    """
+    renewer, kill_timer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"]), _KillTimer()
+    init, pidfd, give_up = task["init"], task["pidfd"], now() + task["patience"]
     while True:
         deadline = renewer.step(_FIRST_ROUNDS, pidfd)
         if _readable([pidfd]):
@@ -137,7 +145,7 @@ def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
         if now() > give_up:
             silent = [f"{w} (UDP {at})" for w, at in lease.witnesses.items() if w not in renewer.granted]
             return _reply(f"no grant from {', '.join(silent) or 'a majority in time'}")
-    fuse.set(deadline)
+    kill_timer.set(deadline)
     try:
         _call("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
     except OSError as error:
@@ -146,13 +154,15 @@ def _guard(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
     _reply("ready")
     while not _has_ended(init):
         deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd)
-        fuse.set(deadline)
+        kill_timer.set(deadline)
         shared[:] = _DEADLINE.pack(deadline)
     return None
 
 
-def _log_guard_death(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> None:
-    """The guard can't say why it died, so its parent does."""
+def _log_guard_death(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
+    """Wait for the guard, our child, and write to the job's log why it died. It can't do that itself after
+    SIGKILL.
+    """
     _reply("")
     status = os.waitstatus_to_exitcode(os.wait()[1])
     (deadline,) = _DEADLINE.unpack(shared)
@@ -163,13 +173,13 @@ def _log_guard_death(lease: Lease, order: dict[str, Any], shared: mmap.mmap) -> 
         why = f"its lease ran out: for {lease.term:g} s, no majority of {witnesses} renewed it"
     else:
         why = f"the guard of its lease died ({f'signal {-status}' if status < 0 else f'status {status}'})"
-    line = f"cw-snapshot: tree {order['tree']} of job {lease.job} was killed on {order['node']}: {why}\n"
-    os.write(order["log"], line.encode())
+    line = f"cw-snapshot: tree {task['tree']} of job {lease.job} was killed on {task['node']}: {why}\n"
+    os.write(task["log"], line.encode())
 
 
 def main() -> None:
-    order = json.load(sys.stdin)
-    lease = Lease(**order["lease"])
+    task = json.load(sys.stdin)
+    lease = Lease(**task["lease"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # a scheduler's notice must leave the job its grace time
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -180,7 +190,7 @@ def main() -> None:
         os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"-1000")
     if not os.fork():  # so that our caller has no child to wait for
         shared = mmap.mmap(-1, _DEADLINE.size)
-        (_log_guard_death if os.fork() else _guard)(lease, order, shared)
+        (_log_guard_death if os.fork() else _guard)(lease, task, shared)
     os._exit(0)
 
 

@@ -1,4 +1,4 @@
-"""Giving a tree on this node the guard of its lease."""
+"""Start the lease guard (`lease_guard.py`) for a tree on this node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
+from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_store
 from cw_snapshot.coordinator.settings import Settings
@@ -21,7 +22,7 @@ from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses
 
 FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
-"""How long a new guard waits for its first majority."""
+"""How long a new lease guard waits for a majority of witnesses to grant its lease."""
 _GUARD = ("-I", "-m", "cw_snapshot.coordinator.node.lease_guard")
 _FILE = "lease.json"
 
@@ -47,24 +48,25 @@ class ContainerLeaseError(CwError):
 
 
 class LeaseGuardProcess:
-    """Starts a guard. The tree comes to no harm if that fails.
+    """Starts a lease guard. The tree comes to no harm if that fails.
 
-    :param told: `lease`, and the name of this `node`.
     :param init: the pid of the tree's cw-init.
     """
 
-    def __init__(self, told: Facts, store: JobStore, tree: int, init: int, log: Path) -> None:
-        self._job, self._tree = told["lease"]["job"], tree
-        order = {"lease": told["lease"], "node": told["node"], "tree": tree, "init": init}
+    def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
+        self._job, self._tree = lease["job"], tree
+        request = {"lease": lease, "node": node, "tree": tree, "init": init}
         # Not in the job's record: snapshots and `ps` would show the key.
-        kept = {"lease": told["lease"], "init": [init, procfs.read_stat(init).starttime]}
+        kept = {"lease": lease, "init": [init, procfs.read_stat(init).starttime]}
         write_json(store.folder(self._job) / _FILE, kept, durable=False)
         with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as given:
             fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
             for fd in fds.values():
                 stack.callback(os.close, fd)
             json.dump(
-                order | fds | {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT},
+                request
+                | fds
+                | {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT},
                 given,
             )
             given.seek(0)
@@ -79,7 +81,7 @@ class LeaseGuardProcess:
             )
 
     def confirm(self) -> None:
-        """Wait until the tree can't outlive its lease.
+        """Wait until the guard has attached to the tree, which then can't outlive its lease.
 
         :raises NotGuardedError: it has no guard.
         """
@@ -94,35 +96,33 @@ def _open_log(log: Path) -> int:
     return os.open(os.devnull, os.O_WRONLY)
 
 
-def lease_of(store: JobStore, record: JobRecord) -> Facts | None:
-    """The lease under which a running tree is guarded."""
+def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
+    """Return the lease under which a running tree is guarded, or None."""
     if procfs.status(record.init)["TracerPid"] == "0":
         return None
     kept = read_json(store.folder(record.id) / _FILE)
     return kept["lease"] if kept and kept["init"] == [record.init, record.init_starttime] else None
 
 
-def guard(node: str, settings: Settings, question: Facts) -> Facts:
-    """Guard the running `tree` under `lease`, unless that is done. One that is `new` may have ended."""
+def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
+    """Answer the topic `guard`: start a lease guard for a running tree, unless it has one."""
     lease, tree = question["lease"], question["tree"]
     job, store = lease["job"], tree_store(settings.state_dir, tree)
-    with job_lock(store.lock_path(job), job):  # a move under way would leave the guard behind
+    with job_lock(store.lock_path(job), job):  # a migration under way would leave the guard behind
         try:
             record = store.running(job)
             if record.standby:
                 raise ContainerLeaseError(job=job)
             if (store.folder(job) / PREPARED_FILE).exists():
-                raise BusyError(job=job, evidence=["its tree here waits for the verdict of a move"])
+                raise BusyError(job=job, evidence=["its tree here waits for the outcome of a migration"])
             if (held := lease_of(store, record)) is None:
                 for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
                     old_addresses.exempt_port(
                         port, "udp"
                     )  # tables of older versions don't know the guard's mark
-                LeaseGuardProcess(
-                    {"lease": lease, "node": node}, store, tree, record.init, Path(record.log)
-                ).confirm()
+                LeaseGuardProcess(lease, node, store, tree, record.init, Path(record.log)).confirm()
             elif held["serial"] != lease["serial"]:
-                raise NotGuardedError(tree=tree, job=job, why="it has another")
+                raise NotGuardedError(tree=tree, job=job, why="it is guarded under another lease")
         except (CwError, ProcessLookupError):
             if not (question["new"] and store.find(job).state is JobState.ENDED):
                 raise

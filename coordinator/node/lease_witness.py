@@ -1,4 +1,6 @@
-"""An agent as a witness of leases: it keeps their books, and answers guards and coordinators."""
+"""The agent as a witness of leases: it keeps their state on disk, renews them for guards, and answers
+coordinators.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +8,16 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import LeaseAnswer, LeaseQuestion
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
@@ -26,7 +30,9 @@ _FORGET_SECONDS = 7 * 86400
 class _WitnessedJob:
     book: LeaseState
     since: float
-    """When we read the book or first heard of the job. We may have made any grant just before."""
+    """When we loaded the job's state or first heard of the job. Before a restart, we may have renewed any
+    guard just then.
+    """
     admitted: dict[int, float] = field(default_factory=dict)
     granted: dict[str, float] = field(default_factory=dict)
     sent: dict[str, float] = field(default_factory=dict)
@@ -38,7 +44,7 @@ class _WitnessedJob:
 
 
 class LeaseWitness:
-    """Thread-safe."""
+    """The lease state of all jobs that this node witnesses. Thread-safe."""
 
     def __init__(self, node: str, state_dir: Path) -> None:
         self._node = node
@@ -53,41 +59,42 @@ class LeaseWitness:
                 logging.getLogger(__name__).warning("warning: %s", error.message)
 
     def renew(self, datagram: bytes) -> bytes | None:
-        """The grant for a guard's request, if it gets one."""
+        """Return the grant for a guard's renewal request, or None if it is refused."""
         with self._lock:
             asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
             if asked is None or asked.witness != self._node:
                 return None
             job = self._jobs[asked.job]
-            book = job.book.grant(asked.serial, asked.guard, asked.tree, asked.node)
-            if book is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
+            state = job.book.grant(asked.serial, asked.guard, asked.tree, asked.node)
+            if state is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
                 return None
-            self._save(asked.job, job, book)
+            self._save(asked.job, job, state)
             job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
             self._sweep()
-            return asked.signed(lease_renewals.GRANT, book.leases[-1].key)
+            return asked.signed(lease_renewals.GRANT, state.leases[-1].key)
 
-    def answer(self, question: Facts) -> Facts:
-        """The book of `job`, after one of: `admit` (a lease, with `gone`), `fence` or `withdraw` (a serial),
-        `void`. With each guard's `silence`, and the `ages` of the leases, in seconds."""
+    def answer(self, question: LeaseQuestion) -> LeaseAnswer:
+        """Apply the change that a coordinator's question holds, if any, and return the job's lease state."""
         name = check_name("job id", question["job"])
         with self._lock:
             self._sweep()
             job = self._find(name)
-            book = job.book
+            state = job.book
             if "admit" in question:
                 lease = Lease(**question["admit"])
-                book = book.admit(lease, set(question["gone"]), job.silence) or book
+                state = state.admit(lease, set(question["gone"]), job.silence) or state
                 job.admitted.setdefault(lease.serial, lease_renewals.now())
             elif "fence" in question:
-                book = book.fence(question["fence"])
+                state = state.fence(question["fence"])
             elif "withdraw" in question:
-                book = book.withdraw(question["withdraw"])
-            elif "void" in question and book.leases:
-                book = replace(book, void=True)
-            self._save(name, job, book)
-            ages = [lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in book.leases]
-            return {"book": asdict(book), "silence": job.silence, "ages": ages}
+                state = state.withdraw(question["withdraw"])
+            elif "void" in question and state.leases:
+                state = replace(state, void=True)
+            self._save(name, job, state)
+            ages = [
+                lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in state.leases
+            ]
+            return {"book": asdict(state), "silence": job.silence, "ages": ages}
 
     def _key(self, name: str) -> str | None:
         lease = self._jobs[name].book.current if name in self._jobs else None
@@ -97,7 +104,11 @@ class LeaseWitness:
         return self._folder / f"{name}.json"
 
     def _find(self, name: str) -> _WitnessedJob:
-        """:raises StateDamagedError: a witness that can't read its promises must not testify."""
+        """Return a job's state, from its file if it is not loaded yet.
+
+        :raises StateDamagedError: the file can't be read. A witness that has forgotten its grants must not
+            answer.
+        """
         if name not in self._jobs and (document := read_json(self._path(name))) is not None:
             try:
                 if document["schema"] != _SCHEMA:
@@ -107,14 +118,16 @@ class LeaseWitness:
                 raise StateDamagedError(path=self._path(name), why=repr(error)) from error
         return self._jobs.get(name) or _WitnessedJob(LeaseState(), lease_renewals.now())
 
-    def _save(self, name: str, job: _WitnessedJob, book: LeaseState) -> None:
-        if book != job.book:
+    def _save(self, name: str, job: _WitnessedJob, state: LeaseState) -> None:
+        if state != job.book:
             make_private_dir(self._folder)
-            write_json(self._path(name), {"schema": _SCHEMA, **asdict(book)})
-            job.book, self._jobs[name] = book, job
+            write_json(self._path(name), {"schema": _SCHEMA, **asdict(state)})
+            job.book, self._jobs[name] = state, job
 
     def _sweep(self) -> None:
-        """Forget jobs that have long been silent. A wrong date alone never hits one that renews."""
+        """Forget jobs that have been silent for a week. A job that renews is never forgotten, even if the
+        date is wrong.
+        """
         if lease_renewals.now() - self._swept < 2 * LONGEST_TERM:
             return
         before, self._swept = self._swept, lease_renewals.now()
@@ -127,7 +140,7 @@ class LeaseWitness:
                     del self._jobs[name]
 
 
-def lease_state_of(document: Facts) -> LeaseState:
+def lease_state_of(document: Mapping[str, Any]) -> LeaseState:
     return LeaseState(
         tuple(Lease(**lease) for lease in document["leases"]),
         {guard: LeaseHolder(**holder) for guard, holder in document["holders"].items()},
@@ -138,10 +151,10 @@ def lease_state_of(document: Facts) -> LeaseState:
 
 @cache
 def witness_of(node: str, state_dir: Path) -> LeaseWitness:
-    """The agent's witness. It makes the first call before it starts any threads."""
+    """Return the agent's one witness. The agent makes the first call before it starts any threads."""
     return LeaseWitness(node, state_dir)
 
 
-def answer(node: str, settings: Settings, question: Facts) -> Facts:
-    """See :meth:`LeaseWitness.answer`."""
+def answer(node: str, settings: Settings, question: LeaseQuestion) -> LeaseAnswer:
+    """Answer the topic `lease`."""
     return witness_of(node, settings.state_dir).answer(question)

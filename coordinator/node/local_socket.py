@@ -19,7 +19,6 @@ import sys
 import threading
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
 _SO_PEERPIDFD = 77
-"""Since Linux 6.5."""
+"""This socket option exists since Linux 6.5."""
 _SIOCGSKNS = 0x894C
 _PR_SET_PDEATHSIG = 1
 
@@ -64,7 +63,7 @@ class UnknownPeerError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class SocketPeer:
-    """The process that connected, with its effective ids at that time, all as we see them."""
+    """The process that connected, with its effective ids at that time, as seen from our namespaces."""
 
     pid: int
     starttime: int
@@ -73,24 +72,25 @@ class SocketPeer:
     groups: tuple[int, ...]
 
     def confirm(self) -> None:
-        """Call this after reading from /proc/PID, to be sure that it was this process's.
+        """Check that the process still runs. Call this after reading /proc/PID, to be sure that the pid was
+        not reused.
 
         :raises UnknownPeerError: it has ended.
         """
-        with suppress(procfs.ProcessGoneError):
-            seen = procfs.read_stat(self.pid)
-            if seen.starttime == self.starttime and seen.state not in "ZX":
-                return
-        raise UnknownPeerError()
+        if not procfs.is_running(self.pid, self.starttime):
+            raise UnknownPeerError()
 
 
 def credentials(connection: socket.socket) -> tuple[int, int, int]:
-    """Pid, uid and gid of the other end (unix(7)). The pid may be another process's by now."""
+    """Return pid, uid and gid of the other end (unix(7)). The pid may be another process's by now."""
     return _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
 
 
 def peer_of(connection: socket.socket) -> SocketPeer:
-    """:raises UnknownPeerError: the process that connected is gone or out of sight."""
+    """Identify the process at the other end of a connection.
+
+    :raises UnknownPeerError: it has ended, or is outside our pid namespace.
+    """
     pid, uid, gid = credentials(connection)
     try:
         peer = SocketPeer(pid, procfs.read_stat(pid).starttime, uid, gid, _groups(connection))
@@ -103,7 +103,9 @@ def peer_of(connection: socket.socket) -> SocketPeer:
 
 
 def _groups(connection: socket.socket) -> tuple[int, ...]:
-    """By ctypes, because Python's getsockopt has room for only 256."""
+    """Return the peer's supplementary groups. This uses ctypes, because Python's getsockopt has room for only
+    256.
+    """
     groups = (ctypes.c_uint32 * os.sysconf("SC_NGROUPS_MAX"))()
     size = ctypes.c_uint32(ctypes.sizeof(groups))
     failed = LIBC.getsockopt(
@@ -131,8 +133,11 @@ def _still_has_pid(connection: socket.socket, pid: int) -> bool:
 
 
 def _other_end(connection: socket.socket) -> int:
-    """The inode of the caller's socket (sock_diag(7)); 0 if it is closed. Leaves this thread in the caller's
-    network namespace, to which both ends belong (net/unix/af_unix.c, unix_stream_connect)."""
+    """Return the inode of the caller's socket (sock_diag(7)); 0 if it is closed.
+
+    This leaves the thread in the caller's network namespace, to which both ends belong (net/unix/af_unix.c,
+    unix_stream_connect).
+    """
     space = fcntl.ioctl(connection, _SIOCGSKNS)
     try:
         setns(space)
@@ -195,7 +200,9 @@ def _accept(
 
 
 def die_with(parent: int, death: int) -> None:
-    """Get a signal when the thread that started this process ends (prctl(2))."""
+    """Have the kernel send us the signal `death` when the thread that started this process ends
+    (prctl(2)).
+    """
     LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(death))
     if os.getppid() != parent:
         os._exit(1)

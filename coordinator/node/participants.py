@@ -1,4 +1,4 @@
-"""Which work carries out an order."""
+"""Choose the participant that carries out a node request."""
 
 from __future__ import annotations
 
@@ -11,33 +11,35 @@ from cw_snapshot.coordinator.protocol.node_requests import (
 )
 
 
-def participant_for(order: NodeRequest, place: OperationContext) -> Participant:
-    """Imports only that work: a restore should not wait for the take's modules to load."""
-    if isinstance(order, NodeMigrationRequest):
-        return _migration_participant(order, place)
-    if isinstance(order, NodeRestoreRequest):
+def participant_for(request: NodeRequest, context: OperationContext) -> Participant:
+    """Return the participant for a request. Only its module is imported: a restore should not wait for the
+    take's modules to load.
+    """
+    if isinstance(request, NodeMigrationRequest):
+        return _migration_participant(request, context)
+    if isinstance(request, NodeRestoreRequest):
         from cw_snapshot.coordinator.node.operations.restore import RestoreParticipant
 
-        return RestoreParticipant(order, place)
-    if order.nccl:
+        return RestoreParticipant(request, context)
+    if request.nccl:
         from cw_snapshot.coordinator.node.operations.nccl_take import NcclTakeParticipant
 
-        return NcclTakeParticipant(order, place)
+        return NcclTakeParticipant(request, context)
     from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
     from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 
-    return (GpuTakeParticipant if order.gpu else TakeParticipant)(order, place)
+    return (GpuTakeParticipant if request.gpu else TakeParticipant)(request, context)
 
 
-def _migration_participant(order: NodeMigrationRequest, place: OperationContext) -> Participant:
-    if order.role is MigrationRole.SOURCE:
+def _migration_participant(request: NodeMigrationRequest, context: OperationContext) -> Participant:
+    if request.role is MigrationRole.SOURCE:
         from cw_snapshot.coordinator.node.migration.source import SourceParticipant
 
-        return SourceParticipant(order, place)
-    if order.role is MigrationRole.DESTINATION:
+        return SourceParticipant(request, context)
+    if request.role is MigrationRole.DESTINATION:
         from cw_snapshot.coordinator.node.migration.destination import DestinationParticipant
 
-        return DestinationParticipant(order, place)
-    from cw_snapshot.coordinator.node.migration.participant import StayingParticipant
+        return DestinationParticipant(request, context)
+    from cw_snapshot.coordinator.node.migration.staying import StayingParticipant
 
-    return StayingParticipant(order, place)
+    return StayingParticipant(request, context)

@@ -19,9 +19,11 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
 
 _THREADS = 1 << 16
-"""Made when needed, so that no call waits for a thread. coordinator/shares/calls.py has the limits."""
+"""The limit of gRPC's threads. They are made on demand, and it is so high that no call waits for one;
+coordinator/shares/calls.py limits the calls.
+"""
 _WARM_AFTER = timedelta(seconds=5)
-"""Not at once: a lab starts many agents together, and may never use some."""
+"""The delay before the spawner starts. A lab starts many agents together, and may never use some."""
 
 
 class PortTakenError(CwError):
@@ -47,7 +49,9 @@ def _authenticated(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any,
 
 
 def listener_options() -> list[tuple[str, int]]:
-    """Anybody can connect, and a connection costs a descriptor until its TLS handshake fails."""
+    """Return the gRPC server's options. They limit handshakes, because anybody can connect, and a connection
+    costs a descriptor until its TLS handshake fails.
+    """
     return [
         *service.KEEPALIVE,
         ("grpc.so_reuseport", 0),

@@ -1,4 +1,4 @@
-"""Workers that start in milliseconds: forks of a process that has done their imports.
+"""Start workers in milliseconds, as forks of a process that has already done their imports.
 
 The agent can't fork them itself, because gRPC runs threads in it. So it keeps one *spawner*: the worker's
 program with the arguments `spawner NODE FD STARTED`. A request on FD names modules to import and carries two
@@ -70,7 +70,7 @@ class WorkerLauncher:
         self._requests: socket.socket | None = None
 
     def warm(self, after: timedelta) -> None:
-        """Start the spawner after so long, unless a worker is needed sooner."""
+        """Start the spawner after this delay, unless a worker is needed sooner."""
 
         def start() -> None:
             with self._lock, suppress(OSError):  # the first operation tries again, and reports
@@ -133,7 +133,8 @@ class WorkerLauncher:
 
 
 class _LoadedModules:
-    """The files of our modules. Old modules must not meet the programs and modules of a newer release.
+    """Detects whether an upgrade has replaced the files of our loaded modules. Old modules must not meet the
+    programs and modules of a newer release.
 
     :param started: when this process began, in nanoseconds since the epoch.
     """
@@ -188,7 +189,9 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
 
 
 def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int, int] | None:
-    """Returns its connection and ticket in each worker, and at last None in the spawner."""
+    """Fork a worker for each request. In a worker, return its connection and ticket; in the spawner, return
+    None when it should exit.
+    """
     workers: dict[int, tuple[int, int]] = {}  # pid and ticket, by pidfd
     events = select.poll()
     events.register(requests, select.POLLIN)
@@ -220,7 +223,7 @@ def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int
 
 
 def _rename(comm: str) -> str:
-    """Returns the previous name."""
+    """Set this process's name in `ps`, and return the previous one."""
     before = _OWN_COMM.read_text().rstrip("\n")
     _OWN_COMM.write_text(comm)
     return before

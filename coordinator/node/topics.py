@@ -1,38 +1,25 @@
-"""What an agent can be asked with `Ask`. A topic's code is loaded at its first question."""
+"""Route the questions of the agent's `Ask` call to their handlers. A handler's module is loaded at its first
+question.
+"""
 
 from __future__ import annotations
 
-from importlib import import_module
+from typing import Any
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
-_TOPICS: dict[str, str] = {
-    "guard": "lease_guard_start:guard",
-    "lease": "lease_witness:answer",
-    "health": "monitoring.health:readings",
-    "cache": "cache_topic:answer",
-    "flow-echo": "monitoring.flow_probe:echo",
-    "link-close": "monitoring.link_probe:close",
-    "link-listen": "monitoring.link_probe:listen",
-    "link-measure": "monitoring.link_probe:measure",
-    "nics": "monitoring.link_probe:nics",
-    "remove": "..records.jobs.removal:answer",
-    "sockets": "jobs.socket_count:of_tree",
-    "start": "jobs.start_checks:answer",
-    "trees": "jobs.inventory:trees",
-    "waits": "monitoring.wait_times:of_tree",
-}
-"""MODULE:FUNCTION, from this package. It takes the node's name, its settings and the question, runs in one of
-the agent's threads, and documents its fields."""
-FOR_USERS = ("cache", "remove", "sockets")
-"""Asked for ordinary users too. As with the store, the command checks whose job it asks about;
-`remove` checks again."""
+FOR_USERS = (topics.CACHE, topics.REMOVE, topics.SOCKETS)
+"""The topics that may be asked on behalf of ordinary users. As with the store, the command checks whose job
+it asks about; `remove` checks again.
+"""
 
 
 class UnknownTopicError(CwError):
-    """The agent knows no questions about {topic!r}.
+    """The node's agent is too old to answer questions about {topic!r}.
 
     Fix: install the same version of cw-snapshot on all nodes, and restart the agents.
     """
@@ -41,9 +28,60 @@ class UnknownTopicError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def answer(topic: str, node: str, settings: Settings, question: Facts) -> Facts:
-    if topic not in _TOPICS:
-        raise UnknownTopicError(topic=topic)
-    module, function = _TOPICS[topic].split(":")
-    found = import_module(module if module.startswith(".") else f".{module}", __package__)
-    return dict(getattr(found, function)(node, settings, question))
+def answer(topic: str, node: str, settings: Settings, question: JsonObject) -> JsonObject:
+    """Answer a question that has arrived from the wire."""
+    return _handler(topic)(node, settings, question)
+
+
+def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
+    if topic == topics.CACHE:
+        from cw_snapshot.coordinator.node import cache_topic
+
+        return topics.CACHE.answered_by(cache_topic.answer)
+    if topic == topics.GUARD:
+        from cw_snapshot.coordinator.node import lease_guard_start
+
+        return topics.GUARD.answered_by(lease_guard_start.guard)
+    if topic == topics.LEASE:
+        from cw_snapshot.coordinator.node import lease_witness
+
+        return topics.LEASE.answered_by(lease_witness.answer)
+    if topic == topics.REMOVE:
+        from cw_snapshot.coordinator.records.jobs import removal
+
+        return topics.REMOVE.answered_by(removal.answer)
+    if topic == topics.SOCKETS:
+        from cw_snapshot.coordinator.node.jobs import socket_count
+
+        return topics.SOCKETS.answered_by(socket_count.of_tree)
+    if topic == topics.START:
+        from cw_snapshot.coordinator.node.jobs import start_checks
+
+        return topics.START.answered_by(start_checks.answer)
+    if topic == topics.TREES:
+        from cw_snapshot.coordinator.node.jobs import inventory
+
+        return topics.TREES.answered_by(inventory.trees)
+    if topic == topics.HEALTH:
+        from cw_snapshot.coordinator.node.monitoring import health
+
+        return topics.HEALTH.answered_by(health.readings)
+    if topic == topics.WAITS:
+        from cw_snapshot.coordinator.node.monitoring import wait_times
+
+        return topics.WAITS.answered_by(wait_times.of_tree)
+    if topic == topics.FLOW_ECHO:
+        from cw_snapshot.coordinator.node.monitoring import flow_probe
+
+        return topics.FLOW_ECHO.answered_by(flow_probe.echo)
+    if topic in (topics.NICS, topics.LINK_LISTEN, topics.LINK_MEASURE, topics.LINK_CLOSE):
+        from cw_snapshot.coordinator.node.monitoring import link_probe
+
+        handlers: dict[str, TopicHandler[Any, JsonObject]] = {
+            topics.NICS: topics.NICS.answered_by(link_probe.nics),
+            topics.LINK_LISTEN: topics.LINK_LISTEN.answered_by(link_probe.listen),
+            topics.LINK_MEASURE: topics.LINK_MEASURE.answered_by(link_probe.measure),
+            topics.LINK_CLOSE: topics.LINK_CLOSE.answered_by(link_probe.close),
+        }
+        return handlers[topic]
+    raise UnknownTopicError(topic=topic)

@@ -8,7 +8,10 @@ from cw_snapshot.errors import UsageError
 
 
 def check_begin(begin: wire.Begin) -> None:
-    """:raises BadIdentityError, UsageError: a value could lead out of the folder that it is meant for."""
+    """Check the names in an operation's first message.
+
+    :raises BadIdentityError, UsageError: a value could lead out of the folder that it is meant for.
+    """
     check_name("name of an operation", begin.operation)
     check_name("job id", begin.job)
     if begin.restore.snapshot:
@@ -19,6 +22,9 @@ def check_begin(begin: wire.Begin) -> None:
 
 
 def check_folder(path: str) -> None:
-    """:raises UsageError: a folder is given, and its meaning depends on where the agent was started."""
+    """Check that a folder from the coordinator is absolute, or empty.
+
+    :raises UsageError: a folder is given, and its meaning depends on where the agent was started.
+    """
     if path and (not path.startswith("/") or "\0" in path):
         raise UsageError(what=f"the folder {path!r} is not an absolute path")

@@ -1,8 +1,8 @@
 """The process that does one operation on one node, for an agent.
 
-Each operation has its own process, so a hang or crash affects no other. It is the principal whose death the
-guard waits for. It talks to its agent over a socket. If that closes before the operation ends, the worker
-undoes its part.
+Each operation has its own process, so a hang or crash affects no other. If the worker dies, the tree's guard
+repairs the job. The worker talks to its agent over a socket. If that closes before the operation ends, the
+worker undoes its part.
 
     python -I -m cw_snapshot.coordinator.node.worker FD NODE
 """
@@ -21,7 +21,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
-from typing import Any
 
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.cache.node_cache import NodeCache
@@ -39,6 +38,8 @@ from cw_snapshot.coordinator.protocol.barrier import (
     Reaction,
     Vote,
 )
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
@@ -65,35 +66,43 @@ from cw_snapshot.storage.format.compression import Compression
 _UNREACHABLE = "the coordinator can't be reached any more"
 _PARTICIPANT_MODULES = tuple(
     f"cw_snapshot.coordinator.node.{name}"
-    for name in ("operations.restore", "operations.nccl_take", "migration.source", "migration.destination")
+    for name in (
+        "operations.restore",
+        "operations.nccl_take",
+        "migration.source",
+        "migration.destination",
+        "migration.staying",
+    )
 )
-"""What `participant_for` imports on demand, and the spawner ahead."""
+"""The modules that `participant_for` imports on demand, and that the spawner imports in advance."""
 
 Incoming = PhaseCommand | wire.Finish | None
-"""None: the agent is gone."""
+"""What the worker's main thread receives. None means that the agent is gone."""
 
 
 class OperationWorker:
-    """Carries messages between the agent and a :class:`BarrierParticipant`, and does what the member says."""
+    """Carries messages between the agent and the barrier's state machine, and runs the phases that it asks
+    for.
+    """
 
-    def __init__(self, frames: FramedSocket, member: BarrierParticipant) -> None:
+    def __init__(self, frames: FramedSocket, barrier: BarrierParticipant) -> None:
         self._frames = frames
-        self._member = member
+        self._barrier = barrier
         self._inbox: queue.Queue[Incoming] = queue.Queue()
         self._replies: queue.Queue[str] = queue.Queue()
         self._error: BaseException | None = None
         self._no_more = ""
-        """The reason to cut a long phase short: the next phase will not come."""
+        """Why no further phase will come; empty until then. It cuts a long phase short."""
         self.broker = WireBroker(self.send)
 
     @property
     def node(self) -> str:
-        return self._member.node
+        return self._barrier.node
 
     @property
     def failure(self) -> BaseException | None:
         """Why this node's part did not succeed."""
-        return self._error or (NodeGaveUpError(why=self._member.why) if self._member.why else None)
+        return self._error or (NodeGaveUpError(why=self._barrier.why) if self._barrier.why else None)
 
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
@@ -111,15 +120,18 @@ class OperationWorker:
         except OSError:
             return  # the reader of this socket learns it too
 
-    def exchange(self, question: dict[str, Any]) -> dict[str, Any]:
-        """:raises NodeGaveUpError: the phase was abandoned."""
+    def exchange(self, question: QuiesceReport) -> QuiesceReply:
+        """Send this participant's report for a round, and wait for the coordinator's reply.
+
+        :raises NodeGaveUpError: the phase was abandoned.
+        """
         self.send(wire.FromNode(question=json.dumps(question)))
         if not (text := self._replies.get()):
             raise NodeGaveUpError(why=self._no_more)
-        reply: dict[str, Any] = json.loads(text)
+        reply: QuiesceReply = json.loads(text)
         return reply
 
-    def listen(self, work: Participant) -> None:
+    def listen(self, participant: Participant) -> None:
         """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
@@ -130,72 +142,72 @@ class OperationWorker:
                     phase = Phase(message.command.phase)
                 except ValueError:
                     phase = Phase.ABORT
-                if message.command.epoch == self._member.epoch:
+                if message.command.epoch == self._barrier.epoch:
                     if phase in ENDINGS:
-                        self._abandon(work, "the coordinator gave up")
+                        self._abandon(participant, "the coordinator gave up")
                     elif message.command.json:
-                        work.receive_input(json.loads(message.command.json))
+                        participant.receive_input(json.loads(message.command.json))
                 self._inbox.put(PhaseCommand(message.command.epoch, phase))
             elif kind == "reply":
                 self._replies.put(message.reply)
             elif kind == "finish":
                 self._inbox.put(message.finish)
-        self._abandon(work, _UNREACHABLE)
+        self._abandon(participant, _UNREACHABLE)
         self._inbox.put(None)
 
-    def _abandon(self, work: Participant, why: str) -> None:
+    def _abandon(self, participant: Participant, why: str) -> None:
         self._no_more = self._no_more or why
         self.broker.disconnect()
         self._replies.put("")
-        work.interrupt(why)
+        participant.interrupt(why)
 
-    def run(self, work: Participant) -> None:
-        """Until the operation is over."""
-        threading.Thread(target=self.listen, args=(work,), name="agent", daemon=True).start()
+    def run(self, participant: Participant) -> None:
+        """Run phases as the coordinator commands, until the operation is over."""
+        threading.Thread(target=self.listen, args=(participant,), name="agent", daemon=True).start()
         while True:
             try:
-                message = self._inbox.get(timeout=self._seconds_left(work))
+                message = self._inbox.get(timeout=self._seconds_left(participant))
             except queue.Empty:
-                why = f"no GO came within {work.pause_limit:g} s: the job resumes by itself"
-                self._react(work, self._member.lose_coordinator(why))
+                why = f"no GO came within {participant.pause_limit:g} s: the job resumes by itself"
+                self._react(participant, self._barrier.lose_coordinator(why))
                 continue
             if isinstance(message, PhaseCommand):
-                work.aborted |= message == PhaseCommand(self._member.epoch, Phase.ABORT)
-                self._react(work, self._member.command(message))
+                participant.aborted |= message == PhaseCommand(self._barrier.epoch, Phase.ABORT)
+                self._react(participant, self._barrier.command(message))
             elif message is None:
-                if not self._member.over:
-                    self._react(work, self._member.lose_coordinator(_UNREACHABLE))
-                elif not self._member.why:
-                    work.finish(durable=False)
+                if not self._barrier.over:
+                    self._react(participant, self._barrier.lose_coordinator(_UNREACHABLE))
+                elif not self._barrier.why:
+                    participant.finish(durable=False)
                 return
             else:
-                if self._member.over and not self._member.why:
-                    work.finish(durable=message.durable)
+                if self._barrier.over and not self._barrier.why:
+                    participant.finish(durable=message.durable)
                 return
 
     def refuse(self, phase: Phase, error: BaseException) -> None:
-        """The operation can't even begin, or ended in an error that no phase was to blame for."""
+        """Vote no, for an operation that can't even begin, or for an error outside any phase."""
         self._error = error
-        self._vote(Vote(self._member.epoch, self._member.node, phase, False), {})
+        self._vote(Vote(self._barrier.epoch, self._barrier.node, phase, False), {})
 
-    def _seconds_left(self, work: Participant) -> float | None:
-        if work.stopped_since is None:
+    def _seconds_left(self, participant: Participant) -> float | None:
+        if participant.stopped_since is None:
             return None
-        return max(0.0, work.stopped_since + work.pause_limit - time.monotonic())
+        return max(0.0, participant.stopped_since + participant.pause_limit - time.monotonic())
 
-    def _react(self, work: Participant, *reactions: Reaction | None) -> None:
-        told: dict[str, Any] = {}
+    def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
+        result: JsonObject = {}
         pending, undone = list(reactions), False
         while pending:
             reaction = pending.pop(0)
             if isinstance(reaction, Vote):
-                self._vote(reaction, told)
+                self._vote(reaction, result)
             elif reaction is not None and reaction.phase in ENDINGS:
                 try:
                     if reaction.phase is Phase.SETTLE:
-                        work.settle()
+                        participant.settle()
                     else:
-                        work.undo(self._error)
+                        participant.undo(self._error)
                         undone = True
                 except Exception as worse:
                     self._error = worse
@@ -204,23 +216,23 @@ class OperationWorker:
             elif reaction is not None:
                 why_not = ""
                 try:
-                    told = work.run_phase(reaction.phase)
+                    result = participant.run_phase(reaction.phase)
                 except Exception as error:
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
-                pending = [*self._member.done(reaction.phase, why_not), *pending]
+                pending = [*self._barrier.done(reaction.phase, why_not), *pending]
         if undone:
-            self._rejoin(work)
+            self._rejoin(participant)
 
-    def _rejoin(self, work: Participant) -> None:
+    def _rejoin(self, participant: Participant) -> None:
         try:
-            work.finish_undo()
+            participant.finish_undo()
         except Exception as worse:
             self.refuse(Phase.ABORT, worse)
 
-    def _vote(self, vote: Vote, told: dict[str, Any]) -> None:
+    def _vote(self, vote: Vote, result: JsonObject) -> None:
         if vote.yes:
-            text = json.dumps(told)
+            text = json.dumps(result)
         elif self._error is not None:
             text = remote_errors.to_text(self._error)
         else:
@@ -233,7 +245,7 @@ class OperationWorker:
 
 
 class NodeGaveUpError(CwError):
-    """This node is out of the operation: {why}
+    """This node has abandoned the operation: {why}
 
     Fix: check what the other nodes report, then try again.
     """
@@ -244,9 +256,9 @@ class NodeGaveUpError(CwError):
 def participant_of(
     begin: wire.Begin, worker: OperationWorker, settings: Settings, op: Operation
 ) -> Participant:
-    """What `begin` asks for."""
+    """Return the participant for the request in `begin`, with its repository and cache."""
     keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
-    place = OperationContext(
+    context = OperationContext(
         settings_for(begin, settings),
         user_tree_store(settings.state_dir, begin.tree, caller_context.ordinary_uid()),
         partial(Repository.open, begin.repository, keys),
@@ -259,17 +271,17 @@ def participant_of(
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
         behind = cache(lambda: WriteBehindBackend(begin.repository, own.entry(begin.job, begin.take.shelf)))
-        place = replace(place, repository=lambda: Repository.open(behind(), keys), behind=behind)
+        context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif told := begin.restore.whereabouts:
         near = NearestFirstBackend(begin.repository, CacheLocations(**json.loads(told)), worker.node, own)
-        place = replace(
-            place, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
+        context = replace(
+            context, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
         )
-    return participant_for(from_wire(begin), place)
+    return participant_for(from_wire(begin), context)
 
 
 def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
-    """This node's settings, with what the coordinator decides for all nodes."""
+    """Return this node's settings, overridden by those that the coordinator decides for all nodes."""
     compression = begin.take.compression
     return replace(
         settings,
@@ -290,7 +302,7 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
         return nullcontext()
     lock = tree_store(settings.state_dir, begin.tree).lock_path(begin.job)
     if lock.with_name(PREPARED_FILE).exists():
-        waits = f"its tree here waits for the verdict of a move: `cw-snapshot migrate {begin.job} --settle`"
+        waits = f"its tree here waits for the outcome of a migration: `cw-snapshot settle {begin.job}`"
         raise BusyError(job=begin.job, evidence=[waits])
     return job_lock(lock, begin.job)
 

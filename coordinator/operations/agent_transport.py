@@ -1,4 +1,4 @@
-"""The coordinator's ends of one operation: a stream to each node, one inbox for all."""
+"""The transport to participants on other nodes: one gRPC stream for each tree, and one inbox for all."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ import grpc
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.migration import PreCopyInput, RebuildInput
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply
+from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
+from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.transport import (
     BytesDone,
-    Facts,
     InboxMessage,
     RoundReport,
     StreamEnded,
@@ -29,9 +32,11 @@ from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.storage.interfaces import ChunkBroker
 
+PhaseInput = ShadowInput | FetchInput | PreCopyInput | RebuildInput
+
 
 class AgentTransport(Transport):
-    """Streams to an operation's nodes, one per tree, by member name. Chunk claims are answered on arrival."""
+    """The streams of one operation, by participant name. Chunk claims are answered as they arrive."""
 
     def __init__(
         self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
@@ -41,12 +46,12 @@ class AgentTransport(Transport):
         self._broker = broker
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._briefs: Mapping[str, Facts] = {}
+        self._inputs: Mapping[str, PhaseInput] = {}
         wait_for(self._start(clients, begins))
 
-    def attach_inputs(self, facts: Mapping[str, Facts]) -> None:
-        """Give these members facts along with the next phase."""
-        self._briefs = facts
+    def attach_inputs(self, inputs: Mapping[str, PhaseInput]) -> None:
+        """Send these participants their inputs along with the next phase."""
+        self._inputs = inputs
 
     def send_phase(self, phase: Phase) -> None:
         """Send a phase to every node."""
@@ -54,11 +59,11 @@ class AgentTransport(Transport):
         def command(text: str) -> wire.ToNode:
             return wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value, json=text))
 
-        briefs, self._briefs = self._briefs, {}
-        self._send(command(""), {member: command(json.dumps(facts)) for member, facts in briefs.items()})
+        inputs, self._inputs = self._inputs, {}
+        self._send(command(""), {name: command(json.dumps(one)) for name, one in inputs.items()})
 
-    def reply(self, replies: Mapping[str, Facts]) -> None:
-        self._send(wire.ToNode(), {m: wire.ToNode(reply=json.dumps(facts)) for m, facts in replies.items()})
+    def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
+        self._send(wire.ToNode(), {m: wire.ToNode(reply=json.dumps(reply)) for m, reply in replies.items()})
 
     def finish(self, *, durable: bool) -> None:
         """End the operation normally on every node."""
@@ -72,39 +77,39 @@ class AgentTransport(Transport):
         event_loop().call_soon_threadsafe(self._put, message, instead or {})
 
     def _put(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode]) -> None:
-        for member, outbox in self._outboxes.items():
-            outbox.put_nowait(instead.get(member, message))
+        for participant, outbox in self._outboxes.items():
+            outbox.put_nowait(instead.get(participant, message))
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
-        for member, client in clients.items():
+        for participant, client in clients.items():
             call = service.operate(client.channel)(metadata=client.metadata)
-            self._outboxes[member].put_nowait(wire.ToNode(begin=begins[member]))
-            for work in (self._write_stream(call, member), self._read_stream(call, member, client)):
+            self._outboxes[participant].put_nowait(wire.ToNode(begin=begins[participant]))
+            for work in (self._write_stream(call, participant), self._read_stream(call, participant, client)):
                 self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
 
-    async def _write_stream(self, call: Any, member: str) -> None:
+    async def _write_stream(self, call: Any, participant: str) -> None:
         with suppress(grpc.RpcError, asyncio.InvalidStateError):  # the listener learns it too
-            while (message := await self._outboxes[member].get()) is not None:
+            while (message := await self._outboxes[participant].get()) is not None:
                 await call.write(message)
             await call.done_writing()
 
-    async def _read_stream(self, call: Any, member: str, client: AgentClient) -> None:
+    async def _read_stream(self, call: Any, participant: str, client: AgentClient) -> None:
         error: CwError | None = None
         try:
             async for message in call:
                 kind = message.WhichOneof("body")
                 if kind == "vote":
-                    self.inbox.put(InboxMessage(member, answer_of(message.vote, member)))
+                    self.inbox.put(InboxMessage(participant, answer_of(message.vote, participant)))
                 elif kind == "progress":
                     done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
-                    self.inbox.put(InboxMessage(member, done))
+                    self.inbox.put(InboxMessage(participant, done))
                 elif kind == "question":
-                    self.inbox.put(InboxMessage(member, RoundReport(json.loads(message.question))))
+                    self.inbox.put(InboxMessage(participant, RoundReport(json.loads(message.question))))
                 elif kind == "claim":
                     claims = answer_claim(self._broker, message.claim)
-                    self._outboxes[member].put_nowait(wire.ToNode(claims=claims))
+                    self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
         except grpc.RpcError as failure:
             error = client.error_of(failure)
         except ValueError as unreadable:
-            error = InternalError(what=f"{member} sent a vote that can't be read: {unreadable}")
-        self.inbox.put(InboxMessage(member, StreamEnded(error)))
+            error = InternalError(what=f"{participant} sent a vote that can't be read: {unreadable}")
+        self.inbox.put(InboxMessage(participant, StreamEnded(error)))

@@ -1,4 +1,6 @@
-"""Nodes of a cluster: each tree's work runs in a worker of its node's agent."""
+"""Run takes and restores on the nodes of a cluster, where each tree is handled by a worker of its node's
+agent.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,18 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
+from typing import cast
 
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import (
+    AgentClient,
+    Cluster,
+    NoClusterError,
+    answers_of,
+    ask_all,
+    ask_each,
+)
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
@@ -21,7 +31,6 @@ from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import open_tree
 from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
-from cw_snapshot.coordinator.operations.cluster_findings import without_inner_connections
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
@@ -29,8 +38,19 @@ from cw_snapshot.coordinator.operations.placement import PlacementError, choose_
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.records import (
+    ClusterJobJson,
+    FindingJson,
+    WriteStatsJson,
+    lease_json,
+)
+from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
+from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
+from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest
-from cw_snapshot.coordinator.protocol.transport import Facts, Transport
+from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
@@ -50,9 +70,14 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.broker import LocalBroker
 
+_TCP_OUTSIDE = "tcp-outside"
+
 
 class ClusterExecutor(Executor):
-    """:raises NoClusterError: on first use, if there is no `cluster` and the settings name none."""
+    """The executor for jobs on nodes with agents.
+
+    :raises NoClusterError: on first use, if there is no `cluster` and the settings name none.
+    """
 
     in_cluster = True
 
@@ -66,7 +91,7 @@ class ClusterExecutor(Executor):
         self._facts: Mapping[str, wire.NodeFacts] = {}
         self._bytes: dict[str | None, tuple[int, int]] = {}
         self._sums = (0, 0)
-        self._links: AgentTransport | None = None
+        self._transport: AgentTransport | None = None
 
     @property
     def cluster(self) -> Cluster:
@@ -85,7 +110,7 @@ class ClusterExecutor(Executor):
         return self.store.cluster.lock(job)
 
     def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
-        """Reach these nodes, once in each session."""
+        """Connect to these nodes, once in each session, and return their descriptions."""
         if not self._clients:
             self._clients = self._held.enter_context(self.cluster.connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
@@ -95,10 +120,11 @@ class ClusterExecutor(Executor):
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
         self.connect(job, nodes)
         questions = {
-            tree: partial(self._clients[node].ask, "sockets", {"job": job, "tree": tree})
-            for tree, node in enumerate(nodes)
+            tree: (self._clients[node], TreeQuestion(job=job, tree=tree)) for tree, node in enumerate(nodes)
         }
-        answers = ask_all(questions, only_reads=True).values()  # older agents don't know the topic
+        answers = ask_each(
+            topics.SOCKETS, questions, only_reads=True
+        ).values()  # older agents don't know the topic
         return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
 
     @property
@@ -115,26 +141,28 @@ class ClusterExecutor(Executor):
     def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[NodeRequest],
+        node_requests: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
-        return self.open_named_transport(participant_names(nodes), nodes, orders, repository, broker, gpu=gpu)
+        return self.open_named_transport(
+            participant_names(nodes), nodes, node_requests, repository, broker, gpu=gpu
+        )
 
     def open_named_transport(
         self,
-        members: Sequence[str],
+        participants: Sequence[str],
         nodes: Sequence[str],
-        orders: Sequence[NodeRequest],
+        node_requests: Sequence[NodeRequest],
         repository: Repository | None = None,
         broker: ChunkBroker | None = None,
         *,
         gpu: bool = False,
     ) -> AgentTransport:
-        """As :meth:`link`, with a name for each member."""
-        job, broker = orders[0].job, broker or LocalBroker(ChunkIndex(()))
+        """Open the transport like :meth:`open_transport`, with a given name for each participant."""
+        job, broker = node_requests[0].job, broker or LocalBroker(ChunkIndex(()))
         self.connect(job, nodes)
         newest = max(facts.newest_epoch for facts in self._facts.values())
         common = wire.Begin(
@@ -142,19 +170,27 @@ class ClusterExecutor(Executor):
             operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
-        if isinstance(repository, CachedRepository) and isinstance(orders[0], NodeRestoreRequest):
-            common.restore.whereabouts = json.dumps(asdict(repository.cache_locations(orders[0].snapshot)))
-        begins = {m: to_wire(order, self.settings, gpu=gpu) for m, order in zip(members, orders, strict=True)}
+        if isinstance(repository, CachedRepository) and isinstance(node_requests[0], NodeRestoreRequest):
+            common.restore.whereabouts = json.dumps(
+                asdict(repository.cache_locations(node_requests[0].snapshot))
+            )
+        begins = {
+            m: to_wire(node_request, self.settings, gpu=gpu)
+            for m, node_request in zip(participants, node_requests, strict=True)
+        }
         for begin in begins.values():
             begin.MergeFrom(common)
         self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
-        self._links = AgentTransport(
-            {m: self._clients[node] for m, node in zip(members, nodes, strict=True)}, begins, broker
+        self._transport = AgentTransport(
+            {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)}, begins, broker
         )
-        return self._links
+        return self._transport
 
     def refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
-        """They would refuse too, but gRPC may lose the reason when a stream ends while we write to it."""
+        """Raise if an agent's protocol is older than `wanted`.
+
+        The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
+        """
         if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
             facts, evidence = self._facts[old[0]], [f"too old: {', '.join(old)}"]
             raise NewerProtocolError(
@@ -167,15 +203,15 @@ class ClusterExecutor(Executor):
         elif self.op:
             self.op.phase(phase)
 
-    def bytes_done(self, member: str | None, done: int, total: int) -> None:
-        before, self._bytes[member] = self._bytes.get(member, (0, 0)), (done, total)
+    def bytes_done(self, participant: str | None, done: int, total: int) -> None:
+        before, self._bytes[participant] = self._bytes.get(participant, (0, 0)), (done, total)
         self._sums = self._sums[0] + done - before[0], self._sums[1] + total - before[1]
         self._progress.bytes_done(*self._sums)
         if self.op:
-            self.op.progress(done, total, member)
+            self.op.progress(done, total, participant)
 
     def _kill(self, job: str, incarnation: int, nodes: Mapping[int, str]) -> dict[str, str]:
-        """Kill the trees of these numbers. Returns the nodes where that failed, and why."""
+        """Kill trees, given as nodes by tree number. Return the nodes where that failed, and why."""
         answers = ask_all(
             {t: partial(self._clients[n].end, job, t, timedelta(), incarnation) for t, n in nodes.items()}
         )
@@ -183,7 +219,7 @@ class ClusterExecutor(Executor):
 
     # -- takes --------------------------------------------------------------------------
 
-    def check_take(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> dict[str, int]:
         if request.collapse:
             raise UsageError(
                 what=f"job {request.job} runs on nodes of a cluster; --collapse needs one that does not"
@@ -205,9 +241,9 @@ class ClusterExecutor(Executor):
             address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
         }
 
-    def _attach_inputs(self, facts: Mapping[str, Facts]) -> None:
-        assert self._links is not None
-        self._links.attach_inputs(facts)
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:
+        assert self._transport is not None
+        self._transport.attach_inputs(inputs)
 
     def supports_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
@@ -215,22 +251,22 @@ class ClusterExecutor(Executor):
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable_seconds(self.settings.state_dir, request.job)
 
-    def filter_findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
-        found = {member: told["findings"] for member, told in facts.items()}
-        kept = without_inner_connections(found, self.job(job).former_addresses)
-        return {member: {**told, "findings": kept[member]} for member, told in facts.items()}
+    def filter_findings(
+        self, job: str, findings: dict[str, list[FindingJson]]
+    ) -> dict[str, list[FindingJson]]:
+        return without_inner_connections(findings, self.job(job).former_addresses)
 
-    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
+    def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
         job = self.job(report.job)
         return job.incarnation, {
             "take": {
                 "pause_seconds": report.pause_seconds,
                 "paused_at": report.paused_at,
                 "node_times": report.node_times,
-                "pages": report.pages,
+                "pages": cast(WriteStatsJson, report.pages),
             },
             "processes": report.processes,
-            "cluster_job": asdict(job),
+            "cluster_job": cast(ClusterJobJson, asdict(job)),
             "interfaces": self.interfaces,
             "management": self._addresses(management=True),
             "records": [facts["record"] for facts in report.node_facts.values()],
@@ -251,8 +287,8 @@ class ClusterExecutor(Executor):
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         silent = {
             t: self.nodes[t]
-            for t, member in enumerate(participant_names(self.nodes))
-            if member in done.silent
+            for t, participant in enumerate(participant_names(self.nodes))
+            if participant in done.silent
         }
         return [
             f"the tree on {node} may still run, and continues without the others: {why}. "
@@ -300,61 +336,88 @@ class ClusterExecutor(Executor):
                         leases.void_leases(job, awake.result())
 
                 incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
-                landing = replace(
+                placed = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
-                record = incarnations.new_record(request, commit, landing, term)
+                record = incarnations.new_record(request, commit, placed, term)
                 recorded = incarnations.provisional_record(
                     self.store.cluster, record, known, due=bool(request.replaces)
                 )
                 with recorded, ExitStack() as leased:
-                    yield landing
+                    yield placed
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
 
     @contextmanager
     def _leased(self, job: ClusterJob, operation: str, dead: Sequence[str]) -> Iterator[None]:
-        """Get a lease for a restore, and send it to the members with the next phase."""
-        assert self._links is not None
+        """Get a lease for a restore, and send it to the participants with the next phase."""
+        assert self._transport is not None
         self.refuse_old_agents(job.nodes, leases.PROTOCOL)
-        with quorum_of(job.id, self.cluster) as panel:
-            lease = leases.acquire(panel, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
-            members = zip(participant_names(job.nodes), job.nodes, strict=True)
-            self._links.attach_inputs(
-                {member: {"lease": asdict(lease), "node": node} for member, node in members}
+        with quorum_of(job.id, self.cluster) as quorum:
+            lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+            participants = zip(participant_names(job.nodes), job.nodes, strict=True)
+            self._transport.attach_inputs(
+                {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
             )
             try:
                 yield
             except CwError as error:
                 if not isinstance(error, failures.RestoreInDoubtError):
-                    leases.withdraw(panel, lease)
+                    leases.withdraw(quorum, lease)
                 raise
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
         nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
-        times = commit.summary.get("take", {}).get("node_times", {})
+        summary = summary_of(commit)
+        times = summary.get("take", {}).get("node_times", {})
         if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
-        known, managed = (commit.summary.get(key, {}) for key in ("interfaces", "management"))
+        known, managed = summary.get("interfaces", {}), summary.get("management", {})
         taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
         old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
-        job = commit.summary.get("cluster_job") or {}
+        job = summary.get("cluster_job") or {}
         former, management = job.get("former_addresses", {}), self._addresses(management=True)
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
-        gpu, outside = (
-            any("gpu" in tree for _, tree in taken),
-            resets.external_connections([tree.sockets for tree in old]),
-        )
+        gpu = any("gpu" in tree for _, tree in taken)
+        outside = resets.external_connections([tree.sockets for tree in old])
         return RestorePlacement(nodes, 0, placement.after_migrations(job), gpu, outside=outside)
 
-    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
+    def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
         outcome = done.barrier.outcome
         if done.raised and not isinstance(done.raised, InterruptedBySignalError):
             raise done.raised
         if outcome is not BarrierOutcome.DONE:
             # After GO, a node that has heard COMPLETE keeps its tree.
-            running = dict(enumerate(landing.nodes)) if outcome is BarrierOutcome.LOST else {}
+            running = dict(enumerate(placed.nodes)) if outcome is BarrierOutcome.LOST else {}
             raise failures.restore_error(
-                job, done, self._kill(job, landing.incarnation, running)
+                job, done, self._kill(job, placed.incarnation, running)
             ) from done.raised
+
+
+def without_inner_connections(
+    findings: Mapping[str, list[FindingJson]], former: Mapping[str, str]
+) -> dict[str, list[FindingJson]]:
+    """Drop findings about connections with both ends in the job, which look external to a single node.
+
+    :param findings: by tree.
+    :param former: addresses of earlier allocations, and where they lead. A socket that dialled one still
+        shows it.
+    """
+
+    def now(endpoint: str) -> str:
+        host, _, port = endpoint.rpartition(":")
+        return f"{former.get(host, host)}:{port}"
+
+    def ends(finding: FindingJson) -> tuple[str, str]:
+        """Parse the evidence, which ends with `LOCAL -> REMOTE` (snapshot/network/socket_peers.py)."""
+        words = finding["evidence"].split()
+        return words[-3], now(words[-1])
+
+    inner = {
+        ends(finding) for found in findings.values() for finding in found if finding["code"] == _TCP_OUTSIDE
+    }
+    return {
+        tree: [f for f in found if f["code"] != _TCP_OUTSIDE or ends(f)[::-1] not in inner]
+        for tree, found in findings.items()
+    }

@@ -1,19 +1,19 @@
-"""Judging, for the whole job, the connection ends that its dumps have left out (docs/internals/tcp.md). Pure.
+"""Check, across all trees, the TCP connection ends that their dumps have left out (docs/internals/tcp.md).
 
-A tree can't tell whether the other end is another tree's or an outsider's.
+A single tree can't tell whether the other end belongs to another tree of the job or to an outsider.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
+from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd
 
 
 class LateOutsideConnectionError(CwError):
-    """The job got a connection to the outside after the move had checked it; it keeps running where it was.
+    """The job opened a connection to the outside after the migration's checks; it keeps running where it was.
 
     Fix: pass --force if the program and its clients reconnect.
     """
@@ -22,24 +22,28 @@ class LateOutsideConnectionError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def reported_ends(dumps: Iterable[Facts]) -> list[InTransitEnd]:
-    """:param dumps: the members' facts of SKELETON. Older agents report nothing."""
+def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:
+    """Return the connection ends that the dumps have left out. Older agents report none.
+
+    :param dumps: the participants' results of SKELETON.
+    """
     return [InTransitEnd(*one) for facts in dumps for one in facts.get("unheld", ())]
 
 
-def ends_by_participant(dumps: Mapping[str, Facts]) -> dict[str, Facts]:
-    """For each member, the ends whose other end it may have."""
+def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, ShadowInput]:
+    """Return, for each participant, the left-out ends whose other end it may hold."""
     to: dict[str, list[InTransitEnd]] = {}
     for one in reported_ends(dumps.values()):
         to.setdefault(one.remote, []).append(one)
     found = {
         m: [one for a in facts.get("addresses", ()) for one in to.get(a, ())] for m, facts in dumps.items()
     }
-    return {member: {"unheld": ends} for member, ends in found.items() if ends}
+    return {participant: {"unheld": ends} for participant, ends in found.items() if ends}
 
 
 def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:
-    """Queued connections with data from a client that has closed, and may have been one of the job.
+    """Return the unaccepted connections that hold data from a client that has closed, and that may have been
+    part of the job.
 
     :param addresses: of the job's nodes.
     """

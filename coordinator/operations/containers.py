@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypedDict
 
 from cw_snapshot.coordinator.operations.placement import (
     Interfaces,
@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.operations.placement import (
     participant_names,
     place,
 )
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.slurm_allocation import with_allocation_labels
@@ -21,7 +22,8 @@ from cw_snapshot.storage.format.commit import Commit
 
 
 class ContainerSnapshotError(CwError):
-    """Snapshot {snapshot} is of a job in {count}, and runs only in as many new ones of the same image.
+    """Snapshot {snapshot} is of a job in {count}, and can only be restored into as many new containers of the
+    same image.
 
     Fix: {how}
     """
@@ -51,12 +53,15 @@ class OtherOwnersContainerError(CwError):
 
 
 def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> None:
-    """:raises ContainerSnapshotError: it needs more or fewer containers.
-    :raises OtherOwnersContainerError: one belongs to somebody else."""
+    """Check that a snapshot may be restored into these containers, or without any.
+
+    :raises ContainerSnapshotError: it needs more or fewer containers.
+    :raises OtherOwnersContainerError: one belongs to somebody else.
+    """
     for target in targets:
         if target.owner != (owner := owner_of_commit(commit)):
             raise OtherOwnersContainerError(snapshot=commit.snapshot, owner=owner, other=target.owner)
-    old = commit.summary.get("containers", ())
+    old = summary_of(commit).get("containers", [])
     if len(old) == len(targets):
         return
     if not old:
@@ -81,7 +86,9 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
 def old_tree(
     node: str, interfaces: Interfaces, metadata: Mapping[str, Any], management: Interfaces | None = None
 ) -> OldTree:
-    """A tree with its container's addresses, or else with those of its node."""
+    """Describe a taken tree for placement, with its container's addresses if that had its own network, or
+    else with its node's.
+    """
     container = metadata.get("container", {})
     if container.get("own_network"):
         return OldTree(node, container["interfaces"], metadata["sockets"])
@@ -97,22 +104,30 @@ def place_into(
     *,
     management: Mapping[str, Interfaces] | None = None,
 ) -> Placement:
-    """As :func:`place`. A container with a network of its own counts as a node."""
+    """Map a job's addresses like :func:`place`, but count a container with a network of its own as a node."""
     hosts, known = list(nodes), dict(interfaces)
-    for tree, (member, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
+    for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:
-            hosts[tree], known[member] = member, target.interfaces
+            hosts[tree], known[participant] = participant, target.interfaces
     found = place(old, hosts, known, former, management)
     return replace(found, trees=[replace(tree, node=nodes[tree.tree]) for tree in found.trees])
 
 
-def record_in(
-    target: TargetContainer, record: Mapping[str, Any], placement: Placement | None
-) -> dict[str, Any]:
-    """A job's record, with the old container's facts replaced by the new one's."""
+class ContainerFields(TypedDict):
+    """The fields of a job's record that depend on its container."""
+
+    labels: dict[str, str]
+    ends: float | None
+    owner: str
+    former_addresses: dict[str, str]
+
+
+def container_fields(
+    target: TargetContainer, labels: Mapping[str, str], placement: Placement | None
+) -> ContainerFields:
+    """Return what changes in the record of a job with these `labels` when it is restored into `target`."""
     return {
-        **record,
-        "labels": with_allocation_labels(record.get("labels", {}), {}) | target.labels,
+        "labels": with_allocation_labels(labels, {}) | target.labels,
         "ends": target.ends,
         "owner": target.owner,
         "former_addresses": placement.former if placement else {},

@@ -1,7 +1,7 @@
-"""Where a job's trees are: on this machine, or on nodes with agents.
+"""The interface that hides where a job's trees are: on this machine, or on nodes with agents.
 
-Takes and restores run the same way on both. A site supplies the links, and knows what differs: which records
-and locks guard the job, and how much can be said about a failure.
+Takes and restores run the same way on both. An executor supplies the transport, and knows what differs: which
+records and locks protect the job, and how much can be said about a failure.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.open_repository import repository_name
@@ -21,8 +21,11 @@ from cw_snapshot.coordinator.operations.placement import Placement
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
+from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
-from cw_snapshot.coordinator.protocol.transport import Facts, Transport
+from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
@@ -30,6 +33,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import interruptible
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.tcp import in_transit
+from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -47,7 +51,7 @@ class ProgressSink(Protocol):
 
 
 class NoProgress:
-    """Progress that nobody watches."""
+    """A progress sink that shows nothing."""
 
     def phase(self, name: str) -> None: ...
     def bytes_done(self, done: int, total: int) -> None: ...
@@ -55,15 +59,15 @@ class NoProgress:
 
 @dataclass(frozen=True, slots=True)
 class RestorePlacement:
-    """The placement and identity of a restored job."""
+    """Where a job is restored, and as which incarnation."""
 
     nodes: Sequence[str]
     """The node of each tree."""
     incarnation: int
     placement: Placement | None = None
-    """None if the job keeps its addresses."""
+    """The job's new addresses; None if it keeps its old ones."""
     gpu: bool = False
-    """Members may have to wait for each other's GPUs."""
+    """The job uses GPUs, so participants may have to wait longer for each other."""
     confirm: Callable[[], None] = lambda: None
     """Called before any file changes; raises if the job turns out to run elsewhere."""
     outside: Sequence[Sequence[tuple[int, int]]] = ()
@@ -71,7 +75,7 @@ class RestorePlacement:
 
 
 class Executor(ABC):
-    """One operation at a time runs within :meth:`session`."""
+    """Runs takes and restores in one place, one at a time, each within a :meth:`session`."""
 
     in_cluster: bool
     nodes: list[str]
@@ -85,7 +89,9 @@ class Executor(ABC):
         self._progress: ProgressSink = NoProgress()
 
     @contextmanager
-    def session(self, kind: str, job: str, details: Facts | None, progress: ProgressSink) -> Iterator[None]:
+    def session(
+        self, kind: str, job: str, details: dict[str, Any] | None, progress: ProgressSink
+    ) -> Iterator[None]:
         """Lock the job, record the operation as :attr:`op`, and turn the first signal into an error.
 
         :param details: for the record; None for a plan, which is neither locked nor recorded.
@@ -104,8 +110,8 @@ class Executor(ABC):
                 )
             yield
 
-    def _owner(self, job: str, details: Facts) -> str:
-        """The owner of a job that runs, who may see the operation's record."""
+    def _owner(self, job: str, details: Mapping[str, Any]) -> str:
+        """Return the owner of a running job, who may see the operation's record."""
         with suppress(CwError):
             if self.in_cluster:
                 return owner_of(known) if (known := self.store.cluster.find(job)) else ROOT
@@ -115,7 +121,8 @@ class Executor(ABC):
         return ROOT
 
     def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
-        """Without a `max_pause`, set one for this session: all trees wait for the one with the most sockets.
+        """Unless the user has set `max_pause`, raise this session's pause limit for the tree with the most
+        sockets, which all others wait for.
 
         :param nodes: the node of each tree.
         :param root: the pid of a job that has no record.
@@ -127,7 +134,9 @@ class Executor(ABC):
 
     @abstractmethod
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
-        """The most that one tree holds. A tree that can't be counted has none; the operation reports why."""
+        """Return the largest number of sockets that one tree holds. A tree that can't be counted counts as 0;
+        the operation itself reports why.
+        """
 
     def stage(self, name: str) -> None:
         """Show and record the start of a stage."""
@@ -137,51 +146,58 @@ class Executor(ABC):
 
     @abstractmethod
     def _lock(self, job: str) -> AbstractContextManager[None]:
-        """:raises BusyError: another operation holds the job."""
+        """Lock the job for one operation.
+
+        :raises BusyError: another operation holds the job.
+        """
 
     @abstractmethod
     def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[NodeRequest],
+        node_requests: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
-        """Give each node the order of the same index. Only a take's plan needs no repository."""
+        """Send each node the request of the same index, and return the transport to them. Only a take's dry
+        run needs no repository.
+        """
 
     def before_phase(self, phase: Phase) -> None:  # noqa: B027
-        """Called before each phase, also in the pause."""
+        """Record that a phase begins. This is also called during the pause, so it must be quick."""
 
-    def bytes_done(self, member: str | None, done: int, total: int) -> None:
-        """Show and record a member's progress."""
+    def bytes_done(self, participant: str | None, done: int, total: int) -> None:
+        """Show and record a participant's progress."""
         self._progress.bytes_done(done, total)
         if self.op:
-            self.op.progress(done, total, member)
+            self.op.progress(done, total, participant)
 
     # -- takes --------------------------------------------------------------------------
 
     @abstractmethod
-    def check_take(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> dict[str, int]:
         """Raise if the request can't be served here. Returns details for the operation's record."""
 
     @abstractmethod
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
-        """A cheap test of whether all of the job still runs."""
+        """Return a cheap function that tests whether all of the job still runs."""
 
     @abstractmethod
     def expected_durable(self, request: TakeRequest) -> float | None:
-        """Seconds until a snapshot would be durable, if known. Leaves signal handlers alone."""
+        """Return the seconds until a snapshot would be durable, if known. Installs no signal handlers."""
 
     def replication(self, repository: Repository) -> Replication | None:
-        """The caches' part in this session's take, if any of its nodes has one."""
+        """Return what replicates this session's take between the nodes' caches; None if no node has
+        a cache.
+        """
         return None
 
-    def check_connections(self, dumps: Mapping[str, Facts], *, force: bool) -> list[str]:
-        """Before SHADOW: judge the connection ends that the members' dumps have left out.
+    def check_connections(self, dumps: Mapping[str, DumpedConnections], *, force: bool) -> list[str]:
+        """Check, before SHADOW, the connection ends that the participants' dumps have left out.
 
-        :returns: what `force` has let pass.
+        :returns: the connections that are dropped because of `force`.
         :raises ConnectionInTransitError: the snapshot may lack what a process of the job has sent.
         """
         ends = connections.reported_ends(dumps.values())
@@ -198,25 +214,31 @@ class Executor(ABC):
     def _node_addresses(self) -> set[str]:
         return set()
 
-    def _attach_inputs(self, facts: Mapping[str, Facts]) -> None:  # noqa: B027
-        """Give members facts along with the next phase. A single one knows them already."""
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:  # noqa: B027
+        """Send participants their inputs along with the next phase. A lone participant needs none."""
 
     def supports_nccl(self, job: str) -> bool:
-        """Whether all nodes can take communicators down. If not, they refuse jobs that have any."""
+        """Return whether all nodes can destroy and recreate NCCL communicators. If not, they refuse jobs that
+        have any.
+        """
         return True
 
     @property
     def tree_report(self) -> TreeTakeReport | None:
-        """After :meth:`open_transport`: the full account of the take, if its work runs in this process."""
+        """The detailed report of a take that runs in this process, once the transport is open; otherwise
+        None.
+        """
         return None
 
-    def filter_findings(self, job: str, facts: Mapping[str, Facts]) -> dict[str, Facts]:
-        """The members' facts, without findings that hold only for a tree seen alone."""
-        return dict(facts)
+    def filter_findings(
+        self, job: str, findings: dict[str, list[FindingJson]]
+    ) -> dict[str, list[FindingJson]]:
+        """Return each participant's findings, without those that hold only for a tree seen alone."""
+        return findings
 
     @abstractmethod
-    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
-        """The job's incarnation and the summary for its commit (docs/internals/repository.md)."""
+    def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
+        """Return the job's incarnation and the summary for its commit."""
 
     @abstractmethod
     def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
@@ -226,25 +248,27 @@ class Executor(ABC):
         """
 
     def mark_stopped(self, job: str) -> None:
-        """After `take --stop`: record that no recovery may bring the job back."""
+        """Record, after `take --stop`, that no recovery may bring the job back."""
         return
 
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
-        """After `take --stop`: kill trees that did not confirm their end. Returns notes on those left."""
+        """Kill the trees that did not confirm their end after `take --stop`. Return a note for each that may
+        still run.
+        """
         return []
 
     # -- restores -----------------------------------------------------------------------
 
     @abstractmethod
     def check_restore(self, commit: Commit) -> None:
-        """Raise if this kind of site can't restore the snapshot."""
+        """Raise if this kind of executor can't restore the snapshot."""
 
     @abstractmethod
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> AbstractContextManager[RestorePlacement]:
-        """Place the trees and reserve the job's next incarnation; an error within takes that back."""
+        """Place the trees and reserve the job's next incarnation. An error within the context undoes that."""
 
     @abstractmethod
-    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
+    def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
         """If anything failed, kill what still runs and raise."""

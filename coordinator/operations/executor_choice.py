@@ -1,4 +1,4 @@
-"""Finding the site of a take or a restore."""
+"""Choose the executor of a take or a restore: this machine, or nodes of the cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.settings import Settings
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:
-    """These nodes of the cluster, or this machine for None."""
+    """Return the executor for these nodes of the cluster, or for this machine if `nodes` is None."""
     if nodes is None:
         return LocalExecutor(store, settings)
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor  # gRPC is slow to import
@@ -21,11 +21,11 @@ def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settin
 
 
 def executor_for(request: TakeRequest, store: JobRecords, settings: Settings) -> Executor:
-    """Where the job to be taken runs.
+    """Return the executor for the place where the job to be taken runs.
 
-    :raises CwError: it does not run, or the request can't be served there.
+    :raises CwError: the job does not run, or the request can't be served there.
     """
     known = None if request.pid else store.on_nodes(request.job)
-    site = executor_on(known.nodes if known else None, store, settings)
-    site.check_take(request)
-    return site
+    executor = executor_on(known.nodes if known else None, store, settings)
+    executor.check_take(request)
+    return executor

@@ -1,4 +1,4 @@
-"""Combine the errors of a cluster's nodes into one for the user. Pure."""
+"""Combine the errors of a cluster's nodes into one error for the user."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.signals import InterruptedBySignalError
 from cw_snapshot.errors import CwError, ExitCode
 
 SECONDARY_CODES = ("page-link", "move-called-off", "node-gave-up")
-"""Codes of errors that follow from another member's."""
+"""Codes of errors that are only the consequence of another participant's error."""
 
 
 class RestoreAbortedError(CwError):
@@ -41,7 +41,7 @@ class RestoreInDoubtError(CwError):
 
 
 class MigrationAbortedError(CwError):
-    """The move was aborted, and the job keeps running where it was. Cause: {cause}
+    """The migration was aborted, and the job keeps running where it was. Cause: {cause}
 
     Fix: {fix}
     """
@@ -51,9 +51,8 @@ class MigrationAbortedError(CwError):
 
 
 def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
-    """Part of the job can be lost after the pause even though the snapshot is durable.
-
-    :raises CwError: a node reported such a loss.
+    """Raise if a node has lost part of the job, which can happen after the pause even though the snapshot is
+    durable.
     """
     if (harm := _harm(done)) is not None:
         harm.evidence.append(f"the snapshot {snapshot} is durable")
@@ -61,7 +60,7 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
 
 
 def _harm(done: OperationResult) -> CwError | None:
-    """The nodes' reports of lost parts of the job."""
+    """Return one error that combines the nodes' reports of lost parts of the job, or None."""
     harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     for other in harm[1:]:
         harm[0].evidence += [other.message, *other.evidence]
@@ -69,7 +68,7 @@ def _harm(done: OperationResult) -> CwError | None:
 
 
 def take_error(done: OperationResult) -> CwError:
-    """The error for a failed take. The worst error on any node determines the job's state."""
+    """Return the error for a failed take. The worst error on any node determines the job's state."""
     if (harm := _harm(done)) is not None:
         return harm
     barrier = done.barrier
@@ -91,7 +90,8 @@ def take_error(done: OperationResult) -> CwError:
 
 
 def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> CwError:
-    """The error for a failed restore: a refusal unchanged, anything else by its effect on the restore.
+    """Return the error for a failed restore: a refusal unchanged, and any other error wrapped in one that
+    says what is left running.
 
     :param left: nodes that may still run a part of it.
     """
@@ -115,12 +115,14 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
 
 
 def migration_error(done: OperationResult) -> Exception:
-    """The error for a move that is off: harm or a refusal unchanged, anything else as its cause."""
+    """Return the error for an aborted migration: harm or a refusal unchanged, and any other error as the
+    cause of the abort.
+    """
     if (harm := _harm(done)) is not None:
         return harm
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
         return done.raised
-    # One member's failure breaks its partner's link, and that may be reported first.
+    # One participant's failure breaks its partner's page stream, and that may be reported first.
     errors = sorted(done.errors.values(), key=lambda error: error.code in SECONDARY_CODES)
     first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
     refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)

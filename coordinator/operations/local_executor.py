@@ -1,8 +1,9 @@
-"""A cluster of one: the job's only tree is here, and its work runs in the command's own process."""
+"""Run takes and restores of a job on this machine, in the command's own process."""
 
 from __future__ import annotations
 
 import platform
+import queue
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -10,19 +11,26 @@ from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import open_tree
-from cw_snapshot.coordinator.node.operations.participant import OperationContext
+from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
-from cw_snapshot.coordinator.operations.local_transport import LocalTransport
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
-from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
-from cw_snapshot.coordinator.protocol.transport import Facts, Transport
+from cw_snapshot.coordinator.protocol.transport import (
+    InboxMessage,
+    PhaseAnswer,
+    StreamEnded,
+    Transport,
+)
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.resource_limits import refuse_low_limits
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.signals import ignore_signals
 from cw_snapshot.coordinator.state import job_lock
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
@@ -48,12 +56,61 @@ class ClusterSnapshotError(CwError):
 
 
 def is_of_cluster(commit: Commit) -> bool:
-    """Whether the job ran on one or more cluster nodes. Their agents know if it still does."""
-    return len(commit.nodes) != 1 or bool(commit.summary.get("cluster_job"))
+    """Return whether a snapshot's job ran on nodes of a cluster. Only their agents know if it still does."""
+    cluster_job: ClusterJobJson | None = summary_of(commit).get("cluster_job")
+    return len(commit.nodes) != 1 or bool(cluster_job)
+
+
+class LocalTransport(Transport):
+    """The transport to a participant in this process, where each phase is a function call.
+
+    No message is lost or late here, so there is no epoch and no deadline. The tree's guard covers our death.
+    """
+
+    epoch = 0
+
+    def __init__(self, name: str, participant: Participant) -> None:
+        self.inbox = queue.Queue()
+        self.participant = participant
+        self.error: BaseException | None = None
+        """The participant's original exception. An error during the undo replaces it."""
+        self._name = name
+        self._over = False
+
+    def send_phase(self, phase: Phase) -> None:
+        if phase is Phase.ABORT:
+            self._undo()
+            return
+        try:
+            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, True), self.participant.run_phase(phase))
+        except Exception as error:
+            self.error = error
+            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, False, str(error)))
+        self.inbox.put(InboxMessage(self._name, answer))
+
+    def finish(self, *, durable: bool) -> None:
+        try:
+            self.participant.finish(durable=durable)
+            self._over = True
+        except Exception as error:
+            self.error = error
+
+    def close(self) -> None:
+        self._undo()
+        self.inbox.put(InboxMessage(self._name, StreamEnded(None)))
+
+    def _undo(self) -> None:
+        ignore_signals()  # if one comes just now, close() undoes
+        if not self._over:
+            self._over = True
+            try:
+                self.participant.undo(self.error or self.cause)
+            except Exception as worse:
+                self.error = worse
 
 
 class LocalExecutor(Executor):
-    """Needs no agent, and imports nothing of gRPC."""
+    """The executor for a job with one tree on this machine. It needs no agent, and does not import gRPC."""
 
     in_cluster = False
 
@@ -73,28 +130,28 @@ class LocalExecutor(Executor):
     def open_transport(
         self,
         nodes: Sequence[str],
-        orders: Sequence[NodeRequest],
+        node_requests: Sequence[NodeRequest],
         repository: Repository | None,
         broker: ChunkBroker,
         *,
         gpu: bool,
     ) -> Transport:
-        (node,), (order,) = nodes, orders
+        (node,), (node_request,) = nodes, node_requests
 
         def opened() -> Repository:
             assert repository is not None
             return repository
 
         progress, name = partial(self.bytes_done, None), self.op.id if self.op else ""
-        place = OperationContext(
+        context = OperationContext(
             self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
         )
-        self._link = LocalTransport(node, participant_for(order, place))
-        return self._link
+        self._transport = LocalTransport(node, participant_for(node_request, context))
+        return self._transport
 
     # -- takes --------------------------------------------------------------------------
 
-    def check_take(self, request: TakeRequest) -> Facts:
+    def check_take(self, request: TakeRequest) -> dict[str, int]:
         return {"root": request.pid or self.store.running(request.job).root_pid}
 
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
@@ -109,43 +166,51 @@ class LocalExecutor(Executor):
                 LocalBroker(ChunkIndex(())),
                 gpu=False,
             )
-            return float(self._link.work.run_phase(Phase.PLAN)["predicted"]["durable_seconds"])
+            predicted = self._take.plan()["predicted"]
+            return float(predicted["durable_seconds"]) if predicted else None
         except (CwError, OSError):  # it is ending or changing
             return None
 
     @property
     def _take(self) -> TakeParticipant:
-        return cast("TakeParticipant", self._link.work)
+        return cast("TakeParticipant", self._transport.participant)
 
     @property
     def tree_report(self) -> TreeTakeReport:
         return self._take.report
 
-    def commit_summary(self, report: TakeReport) -> tuple[int, Facts]:
-        (facts,), document = report.node_facts.values(), report.to_json()
-        kept = ("pause_seconds", "pause_parts_seconds", "compared", "collapse", "pages")
-        summary = {
-            "take": {key: document[key] for key in kept},
+    def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
+        (tree,), measured = report.node_facts.values(), self.tree_report.to_json()
+        root, record = tree["original"], tree["record"]
+        return record["incarnation"] if record else 0, {
+            "take": {
+                "pause_seconds": measured["pause_seconds"],
+                "pause_parts_seconds": measured["pause_parts_seconds"],
+                "compared": measured["compared"],
+                "collapse": measured["collapse"],
+                "pages": measured["pages"],
+            },
             "processes": report.processes,
-            # 0.1.0 fails on a field of "original" that it does not know.
-            "original": {key: value for key, value in facts["original"].items() if key != "space"},
-            "original_space": facts["original"]["space"],
-            "job": facts["record"],
+            "original": {"pid": root["pid"], "starttime": root["starttime"], "boot": root["boot"]},
+            "original_space": root["space"],
+            "job": record,
         }
-        return facts["record"]["incarnation"] if facts["record"] else 0, summary
 
     def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
-        if (error := self._link.error or done.raised) is None:
+        if (error := self._transport.error or done.raised) is None:
             return
         if snapshot:
-            told = SystemFailedError(error) if isinstance(error, OSError) else error
-            if isinstance(told, CwError):
-                told.evidence += [*map(str, self.tree_report.findings), f"the snapshot {snapshot} is durable"]
+            reported = SystemFailedError(error) if isinstance(error, OSError) else error
+            if isinstance(reported, CwError):
+                reported.evidence += [
+                    *map(str, self.tree_report.findings),
+                    f"the snapshot {snapshot} is durable",
+                ]
         else:
-            told = self._take.explain(error)
-        if told is error:
+            reported = self._take.explain(error)
+        if reported is error:
             raise error
-        raise told from error
+        raise reported from error
 
     # -- restores -----------------------------------------------------------------------
 
@@ -164,12 +229,12 @@ class LocalExecutor(Executor):
         if request.into and request.into[0].interfaces:
             (node,) = commit.nodes
             old = old_tree(node.node, {}, open_tree(repository, node.ref).metadata)
-            former = (commit.summary.get("job") or {}).get("former_addresses", {})
+            former = (summary_of(commit).get("job") or {}).get("former_addresses", {})
             placement = place_into([old], self.nodes, {}, former, request.into)
         yield RestorePlacement(self.nodes, incarnation, placement)
 
-    def raise_restore_failure(self, job: str, done: OperationResult, landing: RestorePlacement) -> None:
-        if error := self._link.error or done.raised:
+    def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
+        if error := self._transport.error or done.raised:
             raise error
 
 

@@ -9,12 +9,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import pairwise
-from typing import Any
+from typing import cast
 
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseKey, ResultT
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.transport import (
     BytesDone,
-    Facts,
     InboxMessage,
     PhaseAnswer,
     RoundReport,
@@ -25,9 +26,9 @@ from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_sig
 from cw_snapshot.errors import CwError
 
 OnProgress = Callable[[str, int, int], None]
-"""Node, bytes done, total bytes."""
-RoundHandler = Callable[[Mapping[str, Facts], float], Mapping[str, Facts]]
-"""Turns the questions of all members, and the time, into their replies."""
+"""Receives a participant's name, its bytes done, and its total bytes."""
+RoundHandler = Callable[[Mapping[str, QuiesceReport], float], Mapping[str, QuiesceReply]]
+"""Computes all participants' replies in a round, from their reports and the time."""
 
 
 @dataclass(slots=True)
@@ -35,16 +36,16 @@ class OperationResult:
     """The result of an operation."""
 
     barrier: Barrier
-    facts: dict[Phase, dict[str, dict[str, Any]]] = field(default_factory=dict)
-    """What each node reported for each phase."""
+    by_phase: dict[Phase, dict[str, JsonObject]] = field(default_factory=dict)
+    """Each participant's result of each phase. Read them with :meth:`results`."""
     errors: dict[str, CwError] = field(default_factory=dict)
     """The worst error on each node."""
     times: dict[str, float] = field(default_factory=dict)
-    """Seconds from the start until all members had finished each phase."""
+    """Seconds from the start until all participants had finished each phase."""
     silent: frozenset[str] = frozenset()
-    """Members that have not confirmed the end of their part."""
+    """Participants that have not confirmed the end of their part."""
     raised: Exception | None = None
-    """What stopped the lead itself: a signal, or a commit that failed."""
+    """The error that stopped the coordinator itself, such as a signal or a commit that failed."""
 
     @property
     def durations(self) -> dict[str, float]:
@@ -52,9 +53,9 @@ class OperationResult:
         spans = pairwise([0.0, *self.times.values()])
         return {phase: round(end - begin, 6) for phase, (begin, end) in zip(self.times, spans, strict=True)}
 
-    def merged(self, member: str, *phases: Phase) -> Facts:
-        """A member's merged facts from these phases, as far as it completed them."""
-        return {k: v for phase in phases for k, v in self.facts.get(phase, {}).get(member, {}).items()}
+    def results(self, key: PhaseKey[ResultT]) -> Mapping[str, ResultT]:
+        """Return the results of one phase, for each participant that has completed it."""
+        return cast("Mapping[str, ResultT]", self.by_phase.get(key.phase, {}))
 
 
 class PhaseDriver:
@@ -63,15 +64,15 @@ class PhaseDriver:
     def __init__(
         self,
         barrier: Barrier,
-        links: Transport,
+        transport: Transport,
         limits: Mapping[Phase, timedelta],
         progress: OnProgress,
-        chair: RoundHandler | None = None,
+        round_handler: RoundHandler | None = None,
     ) -> None:
-        self._chair = chair
-        self._round: dict[str, Facts] = {}
+        self._round_handler = round_handler
+        self._round: dict[str, QuiesceReport] = {}
         self._barrier = barrier
-        self._links = links
+        self._transport = transport
         self._limits = limits
         self._progress = progress
         self._open = set(barrier.nodes)
@@ -84,10 +85,12 @@ class PhaseDriver:
         conclude: Callable[[OperationResult], bool],
         settling: timedelta,
     ) -> OperationResult:
-        """The whole operation: :meth:`run`, conclude, :meth:`wait_for_participants`. Failures are in the
-        result.
+        """Run all phases, conclude the operation, and wait for the participants to finish. Failures are in
+        the result.
 
-        :param conclude: called after the last yes; returns `durable` for the members.
+        :param conclude: called after the last yes. It returns whether the snapshot is durable, which the
+            participants are told.
+        :param settling: how long to wait for the participants.
         """
         try:
             try:
@@ -97,9 +100,9 @@ class PhaseDriver:
             finally:
                 ignore_signals()
             if agreed:
-                self._links.finish(durable=durable)
+                self._transport.finish(durable=durable)
         except Exception as error:
-            self.result.raised = self._links.cause = error
+            self.result.raised = self._transport.cause = error
         finally:
             self.result.silent = self.wait_for_participants(settling)
         return self.result
@@ -114,7 +117,7 @@ class PhaseDriver:
         try:
             self._run(before)
         except InterruptedBySignalError as error:
-            self.result.raised = self._links.cause = error
+            self.result.raised = self._transport.cause = error
             self._abort(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
         except BaseException:
             self._abort("the coordinator gave up")
@@ -124,21 +127,21 @@ class PhaseDriver:
         return self.result
 
     def _abort(self, why: str) -> None:
-        if (told := self._barrier.fail(why)) is not None:
-            self._links.send_phase(told)
+        if (following := self._barrier.fail(why)) is not None:
+            self._transport.send_phase(following)
 
     def _run(self, before: Callable[[Phase], None]) -> None:
         begun = time.monotonic()
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
             if phase in ENDINGS:
-                self._links.send_phase(phase)
+                self._transport.send_phase(phase)
                 break
             before(phase)
             raise_if_interrupted()
             if phase is Phase.STOP:
                 gc.disable()  # with thousands of nodes a collection walks all their messages, in the pause
-            self._links.send_phase(phase)
+            self._transport.send_phase(phase)
             following = self._await(phase)
             if phase is Phase.GO:
                 gc.enable()
@@ -152,15 +155,15 @@ class PhaseDriver:
         while True:
             left = deadline - time.monotonic()
             try:
-                arrived = self._links.inbox.get(timeout=max(0.0, left))
+                arrived = self._transport.inbox.get(timeout=max(0.0, left))
             except queue.Empty:
                 late = ", ".join(sorted(self._barrier.waiting_for))
                 return self._barrier.fail(
                     f"no answer to {phase} from {late} within {limit.total_seconds():g} s"
                 )
-            told = self._handle(arrived)
-            if told is not None or self._barrier.outcome:
-                return told
+            following = self._handle(arrived)
+            if following is not None or self._barrier.outcome:
+                return following
 
     def _handle(self, arrived: InboxMessage) -> Phase | None:
         node, what = arrived.node, arrived.what
@@ -168,10 +171,10 @@ class PhaseDriver:
             self._progress(node, what.done, what.total)
             return None
         if isinstance(what, RoundReport):
-            self._round[node] = what.facts
-            if self._chair is not None and len(self._round) == len(self._barrier.nodes):
+            self._round[node] = what.report
+            if self._round_handler is not None and len(self._round) == len(self._barrier.nodes):
                 asked, self._round = self._round, {}
-                self._links.reply(self._chair(asked, time.monotonic()))
+                self._transport.reply(self._round_handler(asked, time.monotonic()))
             return None
         if isinstance(what, StreamEnded):
             self._open.discard(node)
@@ -181,7 +184,7 @@ class PhaseDriver:
             why = getattr(what.error, "plain", what.error.message) if what.error else "its worker ended"
             return self._barrier.fail(f"{node}: {why}")
         if what.vote.yes:
-            self.result.facts.setdefault(what.vote.phase, {})[node] = what.facts
+            self.result.by_phase.setdefault(what.vote.phase, {})[node] = what.result
         elif what.error is not None:
             self._record_error(node, what.error)
         return self._barrier.vote(what.vote)
@@ -192,14 +195,15 @@ class PhaseDriver:
             self.result.errors[node] = error
 
     def wait_for_participants(self, limit: timedelta) -> frozenset[str]:
-        """Wait for every node to finish. Returns those that did not finish cleanly: their state is
-        unknown."""
+        """Close the transport and wait for every participant to finish. Return those that did not finish
+        cleanly, whose state is unknown.
+        """
         done = self._barrier.outcome is BarrierOutcome.DONE
-        self._links.close()
+        self._transport.close()
         deadline = time.monotonic() + limit.total_seconds()
         while self._open:
             try:
-                arrived = self._links.inbox.get(timeout=max(0.0, deadline - time.monotonic()))
+                arrived = self._transport.inbox.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
                 break
             if isinstance(arrived.what, StreamEnded):

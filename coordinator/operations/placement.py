@@ -1,4 +1,4 @@
-"""Place a job's trees on nodes for a restore, and map their addresses. Pure.
+"""Place a job's trees on nodes for a restore, and map their old addresses to new ones.
 
 A tree is the unit of placement: it is restored as a whole on one node. A node may have several, and the trees
 of one old node may go to different new ones.
@@ -11,11 +11,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
 Interfaces = Mapping[str, Sequence[str]]
-"""Addresses of a node by interface, in its order."""
+"""A node's addresses by interface, in the node's own order."""
 
 
 class PlacementError(CwError):
@@ -35,12 +36,14 @@ class OldTree:
     node: str
     interfaces: Interfaces
     sockets: Sequence[Mapping[str, str]]
-    """From :func:`cw_snapshot.snapshot.metadata.describe.sockets`."""
+    """Its sockets, as the snapshot's metadata lists them."""
     management: Interfaces = field(default_factory=dict)
-    """Not meant for the job, but its connections to the outside may take the default route there."""
+    """The node's management interfaces. The job is not meant to use them, but its connections to the outside
+    may take the default route there.
+    """
 
     def hosts(self, end: str) -> set[str]:
-        """The addresses at the `local` or `remote` ends of its sockets."""
+        """Return the addresses at the `local` or `remote` ends of the tree's sockets."""
         return {socket.get(end, "").rpartition(":")[0] for socket in self.sockets}
 
 
@@ -52,34 +55,35 @@ class PlacedTree:
     old_node: str
     node: str
     own: dict[str, str]
-    """Addresses of its old node, and what they are now."""
+    """Maps the addresses of the tree's old node to those of its new one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """All trees of a job."""
+    """The new nodes and addresses of all trees of a job."""
 
     trees: list[PlacedTree]
     peers: dict[str, str]
-    """Maps every old address, including those of earlier allocations, to the lowest-numbered tree that had
-    it."""
+    """Maps every old address, including those of earlier allocations, to the new address of the
+    lowest-numbered tree that had it.
+    """
     endpoints: dict[str, str] = field(default_factory=dict)
     """Maps ADDRESS:PORT to the new address, for trees that shared an address and are now apart."""
     former: dict[str, str] = field(default_factory=dict)
-    """Every address that a node of the job ever had, and where it leads now. Those that a node of the
-    job has now are left out: they mean that node."""
+    """Maps every address that a node of the job ever had to its new address. Addresses that a node of the job
+    has now are left out, since they mean that node.
+    """
     redirects: list[list[Any]] = field(default_factory=list)
-    """As in `ClusterJob`."""
+    """Ports that earlier migrations took elsewhere: kind, address, port, and where new connections go."""
 
     @property
     def redirect_table(self) -> dict[str, str]:
-        """`former` and `redirects`, for
-        :func:`cw_snapshot.snapshot.network.translation.old_addresses.install`.
-        """
+        """`former` and `redirects` as one table, in the form that a node installs."""
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
-    def after_migrations(self, job: Mapping[str, Any]) -> Placement:
-        """Add the ports that the job still knows at addresses from before its moves.
+    def after_migrations(self, job: ClusterJobJson) -> Placement:
+        """Return this placement with redirects for the ports that the job still knows at addresses from
+        before its migrations.
 
         :param job: its `ClusterJob` at the take, as JSON.
         """
@@ -99,8 +103,8 @@ class Placement:
 
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
-    """A node for each tree, in the order of the trees. With fewer nodes than trees neighbours go together;
-    the first nodes get the extra trees.
+    """Return a node for each tree, in the order of the trees. With fewer nodes than trees, consecutive trees
+    share a node, and the first nodes get the extra ones.
 
     :raises PlacementError: there are more nodes than trees.
     """
@@ -177,7 +181,7 @@ def _own(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[
 
 
 def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
-    """Pair interfaces by name, and the rest by order."""
+    """Map old addresses to new ones. Interfaces are paired by name, and the rest by order."""
     left = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():
@@ -188,7 +192,7 @@ def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
 
 
 def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
-    """Addresses of old nodes that the job uses and that have no counterpart."""
+    """Return a message for each address of an old node that the job uses and that has no counterpart."""
     found = []
     for number, tree in enumerate(old):
         lost = (_all(tree.interfaces) | _all(tree.management)) - set(placement.trees[number].own)
@@ -198,7 +202,9 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
 
 
 def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
-    """Ports that two trees on one node would both have: listeners, and connections with the same ends."""
+    """Return a message for each port that two trees on one node would both have: listeners, and connections
+    with the same ends.
+    """
     users: dict[tuple[str, str, str, str], list[int]] = {}
     for number, tree in enumerate(old):
         table = placement.addresses(number)
@@ -221,6 +227,6 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
 
 
 def participant_names(nodes: Sequence[str]) -> list[str]:
-    """A name for each tree: that of its node, with its number where a node has several."""
+    """Return a name for each tree: that of its node, plus the tree's number where a node has several."""
     count = Counter(nodes)
     return [node if count[node] == 1 else f"{node}#{tree}" for tree, node in enumerate(nodes)]

@@ -25,21 +25,21 @@ class TakeRequest:
 
     job: str
     pid: int = 0
-    """Root of a tree that we did not start; 0 for a job."""
+    """The root pid of a tree that we did not start; 0 for a job that has a record."""
     stop: bool = False
     name: str | None = None
     force: bool = False
     collapse: bool = False
     """First collapse the job's small pages into huge pages."""
     gpu: bool = False
-    """It may use GPUs."""
+    """The job may use GPUs."""
     fault: InjectedShadowFault | None = None
-    """Test switch."""
+    """A failure to inject, for tests."""
     restart: bool = False
-    """It is stopped only to be restored at once, so a recovery may bring it back."""
+    """The job is stopped only to be restored at once, so a recovery may bring it back."""
 
     def node_request(self, tree: int = 0, *, plan_only: bool = False) -> NodeTakeRequest:
-        """One tree's share."""
+        """Return the request for one tree's node."""
         return NodeTakeRequest(
             self.job, tree, self.pid, self.stop, self.force, self.gpu, plan_only, self.collapse, self.fault
         )
@@ -56,14 +56,15 @@ class RestoreRequest:
     into: Sequence[TargetContainer] = ()
     """The new container of each tree."""
     lease: timedelta | None = None
-    """The term of its lease; zero for none, None for the one that the job had."""
+    """The term of the restored job's lease; zero for no lease, None for the term that the job had."""
     replaces: ClusterJob | None = None
-    """The incarnation whose allocation it continues. The site then has one node for each tree, and nodes in
-    `assume_dead` are not asked at all."""
+    """For a recovery or restart: the incarnation whose allocation the job continues. The executor then has
+    one node for each tree, and nodes in `assume_dead` are not asked at all.
+    """
     findings: Sequence[Finding] = ()
-    """As in `StartRequest`."""
+    """What the command has found about the job as a whole. Its nodes add their own findings."""
 
     @property
     def is_placed(self) -> bool:
-        """Whether the site's nodes are those of the trees, rather than nodes to choose from."""
+        """Whether the executor's nodes are already one for each tree, rather than nodes to choose from."""
         return bool(self.into or self.replaces)

@@ -1,4 +1,4 @@
-"""Restoring a job: all its trees, or nothing anywhere."""
+"""Restore a job: either all its trees run again, or none does."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.lead.reports import RestoreReport
-from cw_snapshot.coordinator.operations.containers import check_targets, record_in
+from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import RESTORE, Barrier, Phase
+from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
+from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
+from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
+from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree, StartChecks
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
@@ -40,7 +44,7 @@ class OriginalRunsError(CwError):
 
 def restore(
     request: RestoreRequest,
-    site: Executor,
+    executor: Executor,
     repository: Repository,
     progress: ProgressSink,
     *,
@@ -49,17 +53,17 @@ def restore(
     """Resume a job from a snapshot; with `plan_only`, only report what would happen.
 
     :raises CwError: with exit code 3 before anything was made, for example because an earlier incarnation
-        runs. After any other error but RestoreUnsureError, no tree is left.
+        runs. After any other error but RestoreInDoubtError, no tree is left.
     """
     if request.files is FilePolicy.REDIRECT and request.redirect_to is None:
         raise UsageError(what="--files redirect needs a folder")
-    site.store.refuse_if_running(request.snapshot.job)
+    executor.store.refuse_if_running(request.snapshot.job)
     commit = repository.read_commit(request.snapshot)
     check_targets(commit, request.into)
     if not request.is_placed:
-        site.check_restore(commit)
+        executor.check_restore(commit)
     _refuse_if_original_runs(commit)
-    start_findings.to_record(commit.job, request.findings, strict=site.settings.strict_start)
+    start_findings.to_record(commit.job, request.findings, strict=executor.settings.strict_start)
     options = {
         "files": request.files.value,
         "redirect_to": str(request.redirect_to) if request.redirect_to else None,
@@ -68,56 +72,65 @@ def restore(
     details = None if plan_only else {"snapshot": commit.snapshot, "options": options}
     if details:
         details["owner"] = owner_of_commit(commit)
-    report = RestoreReport(commit.job, commit.snapshot, site.in_cluster)
-    with site.session("restore", commit.job, details, progress):
+    report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
+    with executor.session("restore", commit.job, details, progress):
         try:
-            with site.place_restore(request, commit, repository) as landing:
-                orders = _node_requests(request, commit, landing, site, plan_only=plan_only)
-                done = _run_phases(site, landing, orders, repository)
-                _fill_report(landing, done, report)
-                site.raise_restore_failure(commit.job, done, landing)
-                _keep_start_findings(request, site, report)
+            with executor.place_restore(request, commit, repository) as placed:
+                node_requests = _node_requests(request, commit, placed, executor, plan_only=plan_only)
+                done = _run_phases(executor, placed, node_requests, repository)
+                _fill_report(placed, done, report)
+                executor.raise_restore_failure(commit.job, done, placed)
+                _keep_start_findings(request, executor, report)
         finally:
-            if site.op:
-                site.op.result = report.to_json()
-    if site.op and site.op.unwritten:
-        report.notes.append(site.op.unwritten)
+            if executor.op:
+                executor.op.result = report.to_json()
+    if executor.op and executor.op.unwritten:
+        report.notes.append(executor.op.unwritten)
     return report
 
 
 def _refuse_if_original_runs(commit: Commit) -> None:
-    """`take --pid` leaves no job record, so search for the root process itself."""
-    original = commit.summary.get("original")
-    if original and process_alive(**{"space": commit.summary.get("original_space", 0), **original}):
+    """Raise if the tree that the snapshot was taken from still runs here. `take --pid` leaves no job record,
+    so this looks for the root process itself.
+    """
+    summary = summary_of(commit)
+    original, space = summary.get("original"), summary.get("original_space", 0)
+    if original and process_alive(
+        original["pid"], original["starttime"], original["boot"], original.get("space", space)
+    ):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])
-    job = commit.summary.get("job")  # of another state directory, or of a container that shares its folder
-    if (
-        job and init_holds_lock(status := Path(job["status"])) and not status.exists()
-    ):  # cw-init outlives its job
+    job = summary.get("job")  # of another state directory, or of a container that shares its folder
+    # cw-init outlives its job, so the job runs only until its status file is written.
+    if job and init_holds_lock(status := Path(job["status"])) and not status.exists():
         raise JobOutOfSightError(job=commit.job)
 
 
 def _node_requests(
-    request: RestoreRequest, commit: Commit, landing: RestorePlacement, site: Executor, *, plan_only: bool
+    request: RestoreRequest, commit: Commit, placed: RestorePlacement, executor: Executor, *, plan_only: bool
 ) -> list[NodeRestoreRequest]:
-    records = commit.summary.get("records") or [commit.summary.get("job")] * len(commit.nodes)
-    new = landing.placement
+    summary = summary_of(commit)
+    taken = summary.get("records") or [summary.get("job")] * len(commit.nodes)
+    records: list[JobRecordJson] = [record or {} for record in taken]
+    new = placed.placement
     if request.into:
-        records = [record_in(t, record or {}, new) for t, record in zip(request.into, records, strict=True)]
+        records = [
+            {**record, **container_fields(target, record.get("labels", {}), new)}
+            for target, record in zip(request.into, records, strict=True)
+        ]
     # In the record, which older agents accept with any fields. A job on nodes has a record of its own.
-    found = [] if site.in_cluster else [finding.to_json() for finding in request.findings]
-    of_start = {"start": {"findings": found, "strict": site.settings.strict_start}}
+    found = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
+    start: StartChecks = {"findings": found, "strict": executor.settings.strict_start}
     return [
         NodeRestoreRequest(
             commit.job,
             tree,
             commit.snapshot,
             node.ref,
-            landing.incarnation,
-            (records[tree] or {}) | of_start | {"outside": landing.outside[tree] if landing.outside else []},
+            placed.incarnation,
+            {**records[tree], "start": start, "outside": placed.outside[tree] if placed.outside else []},
             request.files,
             request.redirect_to,
-            site.settings.trust,
+            executor.settings.trust,
             plan_only,
             AddressTables(new.trees[tree].own, new.peers, new.endpoints, new.redirect_table) if new else None,
             request.into[tree].placeholder if request.into else None,
@@ -127,45 +140,62 @@ def _node_requests(
 
 
 def _run_phases(
-    site: Executor, landing: RestorePlacement, orders: Sequence[NodeRestoreRequest], repository: Repository
+    executor: Executor,
+    placed: RestorePlacement,
+    node_requests: Sequence[NodeRestoreRequest],
+    repository: Repository,
 ) -> OperationResult:
     def before(phase: Phase) -> None:
-        site.before_phase(phase)
+        executor.before_phase(phase)
         if phase is Phase.FETCH:
-            landing.confirm()
+            placed.confirm()
         if phase is Phase.GO:
             ignore_signals()  # once the job runs, no signal kills it again
 
-    links = site.open_transport(
-        landing.nodes, orders, repository, LocalBroker(ChunkIndex(())), gpu=landing.gpu
+    transport = executor.open_transport(
+        placed.nodes, node_requests, repository, LocalBroker(ChunkIndex(())), gpu=placed.gpu
     )
-    barrier = Barrier(links.epoch, participant_names(landing.nodes), orders[0].phases)
-    conductor = PhaseDriver(barrier, links, deadlines.restore_phases(gpu=landing.gpu), site.bytes_done)
-    return conductor.run_to_end(before, lambda _: True, deadlines.GIVE_UP)
+    barrier = Barrier(transport.epoch, participant_names(placed.nodes), node_requests[0].phases)
+    driver = PhaseDriver(barrier, transport, deadlines.restore_phases(gpu=placed.gpu), executor.bytes_done)
+    return driver.run_to_end(before, lambda _: True, deadlines.GIVE_UP)
 
 
-def _keep_start_findings(request: RestoreRequest, site: Executor, report: RestoreReport) -> None:
-    found = list(request.findings) if site.in_cluster else []
-    for member, facts in report.node_facts.items():
+def _keep_start_findings(request: RestoreRequest, executor: Executor, report: RestoreReport) -> None:
+    found = list(request.findings) if executor.in_cluster else []
+    for participant, facts in report.node_facts.items():
         found += start_findings.from_record(
-            facts.get("start_findings", ()), member if site.in_cluster else ""
+            facts.get("start_findings", ()), participant if executor.in_cluster else ""
         )
     report.start_findings = start_findings.to_record(report.job, found, strict=False)
-    if found and site.in_cluster and site.op:
+    if found and executor.in_cluster and executor.op:
         with suppress(OSError, CwError):  # no reason to fail a restore whose job runs
-            if job := site.store.cluster.find(report.job):
-                site.store.cluster.update(job, start_findings=report.start_findings)
+            if job := executor.store.cluster.find(report.job):
+                executor.store.cluster.update(job, start_findings=report.start_findings)
 
 
-def _fill_report(landing: RestorePlacement, done: OperationResult, report: RestoreReport) -> None:
-    report.incarnation = landing.incarnation
+def _restored_tree(done: OperationResult, participant: str) -> RestoredTree:
+    """Return one participant's results of all phases that it has completed."""
+    tree: RestoredTree = {}
+    if plan := done.results(restore_messages.PLAN).get(participant):
+        tree = {**tree, **plan}
+    if pages := done.results(restore_messages.PAGES).get(participant):
+        tree = {**tree, **pages}
+    if go := done.results(restore_messages.GO).get(participant):
+        tree = {**tree, **go}
+    if complete := done.results(restore_messages.COMPLETE).get(participant):
+        tree = {**tree, **complete}
+    return tree
+
+
+def _fill_report(placed: RestorePlacement, done: OperationResult, report: RestoreReport) -> None:
+    report.incarnation = placed.incarnation
     report.phase_ends, report.phase_durations = done.times, done.durations
     report.trees = [
         {"tree": t.tree, "from": t.old_node, "to": t.node, "addresses": t.own}
-        for t in (landing.placement.trees if landing.placement else ())
+        for t in (placed.placement.trees if placed.placement else ())
     ]
-    for member in participant_names(landing.nodes):
-        report.node_facts[member] = facts = done.merged(member, *RESTORE)
+    for participant in participant_names(placed.nodes):
+        report.node_facts[participant] = facts = _restored_tree(done, participant)
         report.notes += [
-            f"{member}: {note}" if report.in_cluster else note for note in facts.get("notes", [])
+            f"{participant}: {note}" if report.in_cluster else note for note in facts.get("notes", [])
         ]

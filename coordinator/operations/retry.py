@@ -1,4 +1,4 @@
-"""Repeating a take or a move that has lost a race with the running job."""
+"""Repeat a take or a migration that failed only because of what the job was doing at that instant."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from cw_snapshot.coordinator.operations.failures import SECONDARY_CODES
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome
-from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
 
 _T = TypeVar("_T")
 
 ATTEMPTS = 4
-"""Each may cost the job a pause."""
+"""The maximum number of attempts. It is small, because each may cost the job a pause."""
 TRANSIENT = frozenset(
     {
         "connection-in-transit",
@@ -39,20 +38,22 @@ TRANSIENT = frozenset(
 
 @dataclass(slots=True)
 class Attempt:
-    """One of them."""
+    """One attempt at a take or a migration."""
 
-    earlier: list[Facts] = field(default_factory=list)
-    """`code` and `message` of what ended each attempt before it."""
+    earlier: list[dict[str, str]] = field(default_factory=list)
+    """The `code` and `message` of the error that ended each earlier attempt."""
     conducted: OperationResult | None = None
-    """The attempt sets it, for what its members have reported."""
+    """The participants' results and errors. The operation sets this once its phases begin."""
 
     @property
     def notes(self) -> list[str]:
-        """For the result."""
+        """One line about each earlier attempt, for the report."""
         return [f"attempt {n} was repeated: {one['message']}" for n, one in enumerate(self.earlier, 1)]
 
     def transient_cause(self, error: CwError) -> CwError | None:
-        """What ended it, if another attempt may succeed and every member has undone its part."""
+        """Return the error that ended this attempt, if another attempt may succeed and every participant has
+        undone its part.
+        """
         done = self.conducted
         if (
             done is None
@@ -68,17 +69,21 @@ class Attempt:
 
 
 def _transient(error: BaseException | None) -> CwError | None:
-    """An error may have been wrapped to say what became of the job."""
+    """Return the transient error among `error` and its causes, or None. It may have been wrapped in an error
+    that says what became of the job.
+    """
     while isinstance(error, CwError):
         if error.code in TRANSIENT:
             return error
-        error = None if error.__cause__ is error else error.__cause__  # a move's refusal is its own cause
+        error = (
+            None if error.__cause__ is error else error.__cause__
+        )  # a migration's refusal is its own cause
     return None
 
 
 def with_retries(run: Callable[[Attempt], _T]) -> _T:
     """Run an operation until it succeeds, fails for a lasting cause, or has had all its attempts."""
-    earlier: list[Facts] = []
+    earlier: list[dict[str, str]] = []
     while True:
         attempt = Attempt(list(earlier))
         try:

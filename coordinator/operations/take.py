@@ -1,4 +1,4 @@
-"""Taking a job: all its trees at one instant, then one commit."""
+"""Take a job: pause all its trees at one instant, store them, and then write one commit."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.take import ResumeResult
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -34,7 +36,9 @@ from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.safe_commit import add_commit_safely, commit_safely
 
 
-def take(request: TakeRequest, site: Executor, repository: Repository, progress: ProgressSink) -> TakeReport:
+def take(
+    request: TakeRequest, executor: Executor, repository: Repository, progress: ProgressSink
+) -> TakeReport:
     """Take a job. It keeps running, unless `request.stop`.
 
     :raises CwError: its exit code says what became of the job.
@@ -42,114 +46,131 @@ def take(request: TakeRequest, site: Executor, repository: Repository, progress:
     check_name("job id", request.job)
     if request.name is not None:
         check_name("snapshot name", request.name)
-    return with_retries(partial(_attempt, request, site, repository, progress))
+    return with_retries(partial(_attempt, request, executor, repository, progress))
 
 
 def _attempt(
-    request: TakeRequest, site: Executor, repository: Repository, progress: ProgressSink, attempt: Attempt
+    request: TakeRequest, executor: Executor, repository: Repository, progress: ProgressSink, attempt: Attempt
 ) -> TakeReport:
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
-    report = TakeReport(request.job, nodes=site.nodes, retries=attempt.earlier, notes=attempt.notes)
-    with site.session("take", request.job, {**site.check_take(request), "options": options}, progress):
-        assert site.op is not None
+    report = TakeReport(request.job, nodes=executor.nodes, retries=attempt.earlier, notes=attempt.notes)
+    with executor.session(
+        "take", request.job, {**executor.check_take(request), "options": options}, progress
+    ):
+        assert executor.op is not None
         try:
-            _take(request, site, repository, report, attempt)
+            _take(request, executor, repository, report, attempt)
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
         except CwError as error:
-            if not report.snapshot and (kept := read_recoverable(site.op.folder)):
+            if not report.snapshot and (kept := read_recoverable(executor.op.folder)):
                 error.evidence.append(
                     f"{kept['snapshot']} is not durable, but stays recoverable from the caches"
                 )
             raise
         finally:
-            site.op.result = report.to_json()
-    if site.op.unwritten:
-        report.warn("record", site.op.unwritten)
+            executor.op.result = report.to_json()
+    if executor.op.unwritten:
+        report.warn("record", executor.op.unwritten)
     return report
 
 
-def plan_take(request: TakeRequest, site: Executor) -> TakePlan:
-    """What a take would find and cost. Nothing is stopped."""
-    with site.session("plan", request.job, None, NoProgress()):
-        conductor = _phase_driver(request, site, None, ChunkIndex(()))
-        done = conductor.run_to_end(site.before_phase, lambda _: False, deadlines.GIVE_UP)
-        site.raise_take_failure(done, "")
-    facts = {member: done.merged(member, Phase.PLAN) for member in participant_names(site.nodes)}
-    return TakePlan(request.job, site.filter_findings(request.job, facts), site.tree_report)
+def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
+    """Return what a take would find and cost. Nothing is stopped."""
+    with executor.session("plan", request.job, None, NoProgress()):
+        driver = _phase_driver(request, executor, None, ChunkIndex(()))
+        done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
+        executor.raise_take_failure(done, "")
+    plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
+    kept = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
+    plans = {name: {**plan, "findings": kept[name]} for name, plan in plans.items()}
+    return TakePlan(request.job, plans, executor.tree_report)
 
 
 def _phase_driver(
-    request: TakeRequest, site: Executor, repository: Repository | None, index: ChunkIndex, shelf: str = ""
+    request: TakeRequest,
+    executor: Executor,
+    repository: Repository | None,
+    index: ChunkIndex,
+    cache_entry: str = "",
 ) -> PhaseDriver:
-    """Without a repository, the conductor runs a plan."""
-    site.fit_pause_limit(request.job, site.nodes, request.pid)
-    orders = [request.node_request(tree, plan_only=repository is None) for tree in range(len(site.nodes))]
-    orders = [replace(order, shelf=shelf) for order in orders]
-    if request.gpu and site.supports_nccl(request.job):
-        orders = [replace(order, nccl=site.settings.nccl_timeout) for order in orders]
-    cut = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(site.settings.nccl_timeout)))
-    links = site.open_transport(site.nodes, orders, repository, LocalBroker(index), gpu=request.gpu)
-    barrier = Barrier(links.epoch, participant_names(site.nodes), orders[0].phases)
-    pause = deadlines.pause(site.settings.pause_limit, stop=request.stop)
-    return PhaseDriver(barrier, links, deadlines.take_phases(pause, gpu=request.gpu), site.bytes_done, cut)
+    """Send the take's requests to the nodes, and return the driver of its phases. Without a repository it is
+    a dry run.
+    """
+    executor.fit_pause_limit(request.job, executor.nodes, request.pid)
+    node_requests = [
+        request.node_request(tree, plan_only=repository is None) for tree in range(len(executor.nodes))
+    ]
+    node_requests = [replace(one, shelf=cache_entry) for one in node_requests]
+    if request.gpu and executor.supports_nccl(request.job):
+        node_requests = [replace(one, nccl=executor.settings.nccl_timeout) for one in node_requests]
+    rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
+    transport = executor.open_transport(
+        executor.nodes, node_requests, repository, LocalBroker(index), gpu=request.gpu
+    )
+    barrier = Barrier(transport.epoch, participant_names(executor.nodes), node_requests[0].phases)
+    pause = deadlines.pause(executor.settings.pause_limit, stop=request.stop)
+    return PhaseDriver(
+        barrier, transport, deadlines.take_phases(pause, gpu=request.gpu), executor.bytes_done, rounds
+    )
 
 
 def _take(
-    request: TakeRequest, site: Executor, repository: Repository, report: TakeReport, attempt: Attempt
+    request: TakeRequest, executor: Executor, repository: Repository, report: TakeReport, attempt: Attempt
 ) -> None:
-    site.stage("preflight")
+    executor.stage("preflight")
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
     index = repository.load_index()
-    caches = site.replication(repository)
-    shelf = caches.shelf if caches and not caches.why_not and not request.stop else ""
-    conductor = _phase_driver(request, site, repository, index, shelf)
-    report.local, attempt.conducted = site.tree_report, conductor.result
+    caches = executor.replication(repository)
+    cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
+    driver = _phase_driver(request, executor, repository, index, cache_entry)
+    report.local, attempt.conducted = executor.tree_report, driver.result
 
     @cache
-    def draft() -> Commit:
-        _fill_report(request, site, conductor.result, report)
-        return _build_commit(request, site, report, caches.before if caches else ())
+    def pending() -> Commit:
+        _fill_report(request, executor, driver.result, report)
+        return _build_commit(request, executor, report, caches.before if caches else ())
 
     def before(phase: Phase) -> None:
         if phase is Phase.UPLOAD:
-            assert caches is not None and site.op is not None
-            site.stage("replicate")
-            if caches.replicate(draft(), index, report.node_facts):
-                report.recoverable_seconds = round(time.monotonic() - site.begun, 3)
-                site.op.recoverable(draft().snapshot, report.recoverable_seconds)
+            assert caches is not None and executor.op is not None
+            executor.stage("replicate")
+            if caches.replicate(pending(), index, report.node_facts):
+                report.recoverable_seconds = round(time.monotonic() - executor.begun, 3)
+                executor.op.recoverable(pending().snapshot, report.recoverable_seconds)
                 caches.drop_older()
         if phase is Phase.SHADOW:
-            for lost in site.check_connections(conductor.result.facts[Phase.SKELETON], force=request.force):
+            dumps = driver.result.results(take_messages.SKELETON)
+            for lost in executor.check_connections(dumps, force=request.force):
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
-        site.before_phase(phase)
+        executor.before_phase(phase)
         if phase is Phase.STOP:
             report.paused_at = round(time.time(), 3)
 
     def conclude(_done: OperationResult) -> bool:
-        if site.in_cluster:
+        if executor.in_cluster:
             ignore_signals()  # all nodes have stored their part: too much to throw away
-        site.stage("commit")
-        report.snapshot = _commit(repository, index, draft(), as_drafted=caches is not None)
+        executor.stage("commit")
+        report.snapshot = _commit(repository, index, pending(), keep_id=caches is not None)
         ignore_signals()
-        report.durable_seconds = round(time.monotonic() - site.begun, 3)
+        report.durable_seconds = round(time.monotonic() - executor.begun, 3)
         return not restore_obstacles(report.findings)
 
-    done = conductor.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
+    done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations
     if caches and report.snapshot:
         caches.committed()
         if caches.why_not and not request.stop:
             report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
-    site.raise_take_failure(done, report.snapshot)
+    executor.raise_take_failure(done, report.snapshot)
     if request.stop:
         if found := restore_obstacles(report.findings):
             raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
         if not request.restart:
-            site.mark_stopped(request.job)
-        left = site.kill_unconfirmed(request.job, done)
+            executor.mark_stopped(request.job)
+        left = executor.kill_unconfirmed(request.job, done)
         report.notes += left
         report.stopped_job = not left
         if caches:
@@ -158,29 +179,32 @@ def _take(
         report.warn("clocks", remark)
 
 
-def _fill_report(request: TakeRequest, site: Executor, done: OperationResult, report: TakeReport) -> None:
-    """Fill the report with what the members have reported."""
-    facts = {}
-    for member in participant_names(site.nodes):
-        opened, stored = done.merged(member, Phase.OPEN), done.merged(member, Phase.PAGES)
-        facts[member] = {**opened, **stored, "findings": opened["findings"] + stored.get("findings", [])}
-        resumed = done.merged(member, Phase.GO, Phase.RELEASE, Phase.UP)
-        report.node_times[member] = resumed["times"]
+def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
+    """Fill the report with what the participants have reported."""
+    names = participant_names(executor.nodes)
+    opened, stored = done.results(take_messages.OPEN), done.results(take_messages.PAGES)
+    found = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
+    kept = executor.filter_findings(request.job, found)
+    for name in names:
+        report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
+        resumed: ResumeResult = {}
+        for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
+            resumed |= done.results(key).get(name, {})
+        report.node_times[name] = resumed["times"]
         if report.local is None:  # else they are among its findings
-            report.notes += [f"{member}: {note}" for note in resumed.get("notes", [])]
-    report.node_facts = site.filter_findings(request.job, facts)
+            report.notes += [f"{name}: {note}" for note in resumed.get("notes", [])]
     if not request.stop:
         report.pause_seconds = max(times["went"] for times in report.node_times.values())
 
 
 def _build_commit(
-    request: TakeRequest, site: Executor, report: TakeReport, before: tuple[str, ...]
+    request: TakeRequest, executor: Executor, report: TakeReport, before: tuple[str, ...]
 ) -> Commit:
-    incarnation, summary = site.commit_summary(report)
+    incarnation, summary = executor.commit_summary(report)
     stored, now = list(report.node_facts.values()), datetime.now(UTC)
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
-    trees = zip(site.nodes, stored, strict=True)
+    trees = zip(executor.nodes, stored, strict=True)
     return Commit(
         job=request.job,
         snapshot=new_snapshot_id(now),
@@ -194,9 +218,11 @@ def _build_commit(
     )
 
 
-def _commit(repository: Repository, index: ChunkIndex, draft: Commit, *, as_drafted: bool) -> str:
-    """Returns the snapshot's id. Unless `as_drafted`, the repository chooses it, and the predecessors."""
-    if as_drafted and add_commit_safely(repository, draft, index=index):
-        return draft.snapshot
-    fields = {name: getattr(draft, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
-    return commit_safely(repository, index=index, nodes=draft.nodes, **fields).snapshot
+def _commit(repository: Repository, index: ChunkIndex, pending: Commit, *, keep_id: bool) -> str:
+    """Write the commit, and return the snapshot's id. With `keep_id`, try to keep the id and predecessors
+    that the caches know; otherwise the repository chooses them.
+    """
+    if keep_id and add_commit_safely(repository, pending, index=index):
+        return pending.snapshot
+    fields = {name: getattr(pending, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
+    return commit_safely(repository, index=index, nodes=pending.nodes, **fields).snapshot

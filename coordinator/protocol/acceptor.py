@@ -1,7 +1,7 @@
-"""Accepting connections on a port that anybody can reach.
+"""Accept TCP connections on a port that anybody can reach, without letting slow clients block it.
 
-A client that has proved nothing has one deadline for all that it sends, so a byte now and then gains it no
-time. When all places are taken, a new client displaces a slow one, so slow ones can't keep others out.
+An unauthenticated client has one deadline for all that it sends, so sending a byte now and then gains it no
+time. When all slots are taken, a new client displaces a slow one.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 MAX_CLIENTS = 256
-"""Untrusted connections of one port, each with a thread; at most an eighth of the process's descriptors."""
+"""Limit of unauthenticated connections on one port, each of which has a thread. It is lowered to an eighth of
+the process's descriptor limit if that is less.
+"""
 HANDSHAKE = timedelta(seconds=10)
-"""The time in which a client must prove who it is."""
+"""The time in which a client must authenticate."""
 _DISPLACE_AFTER_SECONDS = 0.25
 """Seconds before a client can be displaced: in a burst of real clients, the later ones wait instead."""
 _POLL_SECONDS = 0.05
-"""Seconds between looks at the deadlines, and between tries while descriptors or threads have run out."""
+"""Seconds between checks of the deadlines, and between tries while descriptors or threads have run out."""
 
 
 class Acceptor:
@@ -43,12 +45,14 @@ class Acceptor:
         self._most = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}
-        """The address of each client that has a place."""
+        """The address of each client that has a slot."""
         self._since: dict[socket.socket, float] = {}
-        """When the time of each began, oldest first. Lacks those that were cut off or wait for us."""
+        """When each client's time limit began, oldest first. Clients that were disconnected or wait for us
+        are left out.
+        """
 
     def start(self) -> None:
-        """Run in the background, and close the listener afterwards."""
+        """Accept connections in a background thread, and close the listener afterwards."""
 
         def run() -> None:
             with self._listener:
@@ -57,7 +61,9 @@ class Acceptor:
         threading.Thread(target=run, name="acceptor", daemon=True).start()
 
     def run(self, limit: timedelta | None = None) -> None:
-        """Accept until the listener is shut down, or for `limit`. Then cut off all untrusted clients."""
+        """Accept connections until the listener is shut down, or for `limit`. Then disconnect all
+        unauthenticated clients.
+        """
         end = math.inf if limit is None else time.monotonic() + limit.total_seconds()
         arrivals = select.poll()
         with suppress(OSError, ValueError):  # the listener was shut down or closed
@@ -71,9 +77,9 @@ class Acceptor:
         self._disconnect_older(0.0)
 
     def trust(self, link: socket.socket) -> None:
-        """The client has proved who it is: it has no deadline any more, and the caller closes `link`.
+        """Mark a client as authenticated: its deadline is lifted, and the caller must close `link`.
 
-        :raises TimeoutError: it was cut off just before.
+        :raises TimeoutError: the client was disconnected just before.
         """
         with self._changed:
             self._stop_clock(link)
@@ -82,9 +88,9 @@ class Acceptor:
 
     @contextmanager
     def deadline_suspended(self, link: socket.socket) -> Iterator[None]:
-        """The client waits for us, and is not cut off meanwhile. Afterwards its time begins anew.
+        """Suspend a client's deadline while it waits for us. Afterwards its time limit begins anew.
 
-        :raises TimeoutError: it was cut off just before.
+        :raises TimeoutError: the client was disconnected just before.
         """
         with self._changed:
             self._stop_clock(link)
@@ -108,7 +114,9 @@ class Acceptor:
                 self._disconnect(link)
 
     def _make_room(self) -> bool:
-        """Whether a place is free. If none is, the address with the most clients loses its oldest."""
+        """Return whether a slot is free. If none is, disconnect the oldest client of the address that has the
+        most.
+        """
         with self._changed:
             if len(self._hosts) >= self._most and self._since:
                 counts = Counter(self._hosts.values())

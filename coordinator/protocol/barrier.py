@@ -1,13 +1,12 @@
-"""The barrier: when the nodes of a job may take the next step together. Pure.
+"""The barrier decides when the nodes of a job may begin the next phase together. It does no I/O.
 
-Two state machines that only exchange messages: one :class:`Barrier` in the coordinator, one
-:class:`BarrierParticipant` on each node. The caller delivers the messages, performs the members' phases and
-    reports timeouts. Messages
-may be lost, late, duplicated or reordered, and every party may die.
+It consists of two state machines that only exchange messages: one :class:`Barrier` in the coordinator, and a
+:class:`BarrierParticipant` for each tree. The caller delivers the messages, runs the phases and reports
+timeouts. Messages may be lost, late, duplicated or reordered, and every party may die.
 
-    take      OPEN   STOP      SKELETON  SHADOW  | GO  PAGES
-    restore   PLAN   FETCH     SKELETON  PAGES   | GO  COMPLETE
-    move      PLAN   AHEAD  OPEN  STOP  SKELETON  REBUILD  YIELD  | WENT  SWITCH  GO  COMPLETE
+    take       OPEN   STOP      SKELETON  SHADOW  | GO  PAGES
+    restore    PLAN   FETCH     SKELETON  PAGES   | GO  COMPLETE
+    migration  PLAN   AHEAD  OPEN  STOP  SKELETON  REBUILD  YIELD  | WENT  SWITCH  GO  COMPLETE
 
 A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
 nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
@@ -25,14 +24,15 @@ Invariants, which `tests/coordinator/protocol/test_barrier.py` tries to break:
 3. A node that has resumed its tree by itself says no to everything in that epoch, for ever.
 4. A restored tree that did not get COMPLETE in time is killed by its own node: the coordinator may have
    ended all others. Those that got it stay; when COMPLETE does not reach all, the coordinator ends
-   them one by one, which is outside of this machine.
+   them one by one, which is outside of this state machine.
 5. Nothing of an older epoch changes anything.
 
-A move replaces 2 and 4 with its own invariant (`test_move_barrier.py`): **a moved tree lives exactly once.**
-By its yes to YIELD a member gives up the right to act alone. One destination, the decider, keeps a verdict
-that is written once: `went` in the phase WENT, or `ended` as soon as anybody asks before that. A member that
-has yielded obeys only that verdict. It learns it from SWITCH, which follows the decider's yes; from ABORT,
-which is never sent once WENT may have been; or, in every other case, by SETTLE: asking until it is answered.
+A migration replaces 2 and 4 with its own invariant: **a migrated tree runs exactly once.** It is a two-phase
+commit, in which YIELD means "prepare" and WENT means "commit". By its yes to YIELD a participant gives up the
+right to act alone. One destination, the deciding node, writes the outcome once: `went` (committed) in the
+phase WENT, or `ended` (aborted) as soon as anybody asks before that. A prepared participant obeys only that
+outcome. It learns it from SWITCH, which follows the deciding node's yes; from ABORT, which is never sent once
+WENT may have been; or, in every other case, by SETTLE: asking until it is answered.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """What all nodes do together."""
+    """A step that all participants of an operation do together. docs/internals/agents.md describes each."""
 
     OPEN = "open"
     STOP = "stop"
@@ -52,7 +52,7 @@ class Phase(StrEnum):
     GO = "go"
     PAGES = "pages"
     UPLOAD = "upload"
-    """Ends a take whose PAGES went to the nodes' caches."""
+    """Copy a take from the nodes' caches to the repository. Only takes whose PAGES went to caches have it."""
     PLAN = "plan"
     FETCH = "fetch"
     COMPLETE = "complete"
@@ -68,9 +68,9 @@ class Phase(StrEnum):
     WENT = "went"
     SWITCH = "switch"
     SETTLE = "settle"
-    """Not a step: the end of a move whose verdict may have fallen."""
+    """Sent instead of ABORT when a migration may be committed: learn its outcome and apply it."""
     ABORT = "abort"
-    """Not a step: the end, at any time."""
+    """Undo the operation. It may be sent at any time, and belongs to no sequence of phases."""
 
 
 TAKE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO, Phase.PAGES)
@@ -84,7 +84,7 @@ MIGRATION = (
 )
 ENDINGS = (Phase.ABORT, Phase.SETTLE)
 PLAN_ONLY = (Phase.PLAN,)
-"""What a take would find, or a restore do; nothing is changed."""
+"""The phases of a dry run, which reports what a take would find or a restore do, and changes nothing."""
 
 
 class BarrierOutcome(StrEnum):
@@ -93,16 +93,18 @@ class BarrierOutcome(StrEnum):
     DONE = "done"
     """Every node said yes to everything: a take may be committed, a restored job runs."""
     ABORTED = "aborted"
-    """Ended before GO was sent."""
+    """The operation ended before GO was sent."""
     LOST = "lost"
-    """After that: a take's job runs and its snapshot is lost; a restore's trees are ended."""
+    """It ended after GO was sent: a take's job runs and its snapshot is lost; a restore's trees are
+    killed.
+    """
     IN_DOUBT = "in-doubt"
-    """A move ended in or after WENT: its decider knows how."""
+    """A migration was interrupted in or after WENT. Only its deciding node knows whether it is committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseCommand:
-    """From the coordinator to a node."""
+    """The coordinator's message that tells a node to run a phase."""
 
     epoch: int
     phase: Phase
@@ -110,7 +112,7 @@ class PhaseCommand:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """From a node to the coordinator: whether it has done a phase."""
+    """A node's message that tells the coordinator whether a phase has succeeded there."""
 
     epoch: int
     node: str
@@ -131,7 +133,7 @@ class Barrier:
         self.nodes = frozenset(nodes)
         self.outcome: BarrierOutcome | None = None
         self.why: list[str] = []
-        """What ended it, node by node."""
+        """The reasons for which the operation ended early, each with its node."""
         self._phases = tuple(phases)
         self._at = 0
         self._yes: set[str] = set()
@@ -169,7 +171,7 @@ class Barrier:
         return self.phase
 
     def fail(self, why: str) -> Phase | None:
-        """A node is lost, a deadline has passed, or the user aborts."""
+        """End the operation because a node is lost, a deadline has passed, or the user aborts."""
         if self.outcome:
             return None
         self.why.append(why)
@@ -183,8 +185,9 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class RunPhase:
-    """Tells the node to run a phase, then call :meth:`BarrierParticipant.done`. ABORT means undo everything,
-    SETTLE means learn the verdict and obey it."""
+    """Tells the node to run a phase, then call :meth:`BarrierParticipant.done`. ABORT means undo everything;
+    SETTLE means learn the migration's outcome and apply it.
+    """
 
     phase: Phase
 
@@ -202,10 +205,10 @@ class BarrierParticipant:
         self.epoch = epoch
         self.node = node
         self.over = False
-        """Further commands have no effect."""
+        """True once the operation has ended here. Further commands have no effect."""
         self._phases = tuple(phases)
         self.why = ""
-        """Why it ended before all was done; empty when it did not."""
+        """Why the operation ended early here; empty if it did not."""
         self._next = 0
         self._busy = False
         self._ending = RunPhase(Phase.ABORT)
@@ -234,7 +237,7 @@ class BarrierParticipant:
     def done(self, phase: Phase, why_not: str = "") -> Sequence[Reaction]:
         """Record the result of a phase.
 
-        :param why_not: empty when it was done.
+        :param why_not: the reason for which it failed; empty if it succeeded.
         """
         self._busy = False
         if self.over:  # aborted during the phase, so undo it now
@@ -248,7 +251,7 @@ class BarrierParticipant:
         return (Vote(self.epoch, self.node, phase, True),)
 
     def lose_coordinator(self, why: str) -> Reaction | None:
-        """The deadline of this node has passed, or the coordinator can't be reached any more."""
+        """End the operation because this node's deadline has passed, or the coordinator can't be reached."""
         return self._end(why)
 
     def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:

@@ -1,4 +1,4 @@
-"""How long each phase may take, from the size of the job. The only place with such numbers."""
+"""The time limits of all phases, some of them computed from the job's size. Such numbers belong only here."""
 
 from __future__ import annotations
 
@@ -11,63 +11,71 @@ from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, RestoreLimits, TakeLim
 _SECOND = timedelta(seconds=1)
 
 OPEN = 30 * _SECOND
-"""criu probes the kernel when it starts: 50 ms, seconds on a loaded machine."""
+"""Time for criu to start. It probes the kernel, which takes 50 ms, or seconds on a loaded machine."""
 STOP_TRY = 0.2 * _SECOND
 STOP_TRIES = 3
 RETRY = 0.2 * _SECOND
 """How long the job runs before a second attempt; twice that before the third, and so on."""
 GIVE_UP = 30 * _SECOND
-"""For criu to give up cleanly. Longer than any phase: killing criu may harm the job."""
+"""Time for criu to abort cleanly. It is longer than any phase, because killing criu may harm the job."""
 GO = 10 * _SECOND
 STOP_GRACE = 10 * _SECOND
-"""Between SIGTERM and SIGKILL of `cw-snapshot stop`."""
+"""Time between the SIGTERM and the SIGKILL of `cw-snapshot stop`."""
 NETWORK = _SECOND
 """Allowance for message round trips."""
 PAGES = 24 * 3600 * _SECOND
-"""Reading and storing pages may take long, since the job is running. A broken stream reveals a lost node."""
+"""Time for a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a lost
+node shows as a broken stream.
+"""
 PLAN = 600 * _SECOND
-"""Digests of the job's files are compared."""
+"""Time for the phase PLAN, which may have to compute digests of the job's files."""
 GPU = 1800 * _SECOND
-"""For the GPU memory of all nodes to reach the host, or to return. Each node has a shorter limit for its own
-(snapshot/timing.py); this one is for what hangs."""
+"""Time for the GPU memory of all nodes to reach the host, or to return. It only catches hangs: each node has
+a shorter limit for its own copy (snapshot/timing.py).
+"""
 HOLD = 300 * _SECOND
-"""A rebuilt tree waits for the others, before its pages and after them; then its node ends it."""
+"""How long a restored tree waits for the other trees, before its pages are written and after. Then its node
+kills it.
+"""
 NCCL_LEASE = 10 * _SECOND
-"""Ranks that hear nothing for this long resume by themselves."""
+"""Frozen ranks that hear nothing from us for this long resume by themselves."""
 NCCL_WATCHDOG = 0.2 * _SECOND
-"""Between DOWN and LOCK. torch's watchdog polls every 100 ms, and checks a call's age before it sees that the
-call is complete (ProcessGroupNCCL.cpp)."""
+"""The wait between DOWN and LOCK. torch's watchdog polls every 100 ms, and checks a call's age before it sees
+that the call is complete (ProcessGroupNCCL.cpp).
+"""
 QUIESCE_RETRY = 0.3 * _SECOND
-"""Between two tries of a cut."""
+"""How long the ranks run between two tries to reach a quiesce point."""
 DIAL = 10 * _SECOND
-"""For a destination to reach its source."""
+"""Time for a migration's destination to connect to its source."""
 OUTCOME_RETRY = 0.2 * _SECOND
-"""A node that waits for the verdict of a move asks this often."""
+"""A node that waits for the outcome of a migration asks this often."""
 DISCARD = 120 * _SECOND
-"""For a source's memory to be freed."""
+"""Time for the kernel to free the memory of a migration's source tree."""
 STANDBY = 10 * _SECOND
-"""For a cw-standby to send or accept a message."""
+"""Time for a cw-standby to send or accept a message."""
 POLL = _SECOND / 20
-"""How often to look for a change that a job is waiting for."""
+"""How often to check for a change that a job is waiting for."""
 SILENCE = 2 * _SECOND
-"""A node that takes longer to say what it runs is silent. That alone never makes it dead."""
+"""A node that takes longer than this to say what it runs counts as silent. Silence alone never
+makes it dead.
+"""
 PROBE = _SECOND
-"""For a node's kernel to accept or refuse a connection."""
+"""Time for a node's kernel to accept or refuse a connection."""
 GONE = 15 * _SECOND
-"""For so long a node must show no sign of life before a standby runs its job elsewhere."""
+"""How long a node must show no sign of life before a standby runs its job elsewhere."""
 SLOW_NODE = 600 * _SECOND
-"""A requeued job waits so long for an agent that is up and does not answer."""
+"""How long a requeued job waits for an agent that is up but does not answer."""
 HURRIED_ABORT = 0.3 * _SECOND
-"""For a take or move that waits for a dead node to abort. Then its command is killed."""
+"""Time for a take or migration that waits for a dead node to abort. Then its command is killed."""
 _CONNECTION = _SECOND / 1000
-"""criu needs a third of that to dump a connection, and less to rebuild it."""
+"""Allowance for each TCP connection. criu needs a third of it to dump one, and less to rebuild it."""
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the job's output for a step."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadlineInputs:
-    """What the limits depend on."""
+    """The sizes of a tree from which its time limits are computed."""
 
     processes: int
     private_bytes: int
@@ -77,7 +85,7 @@ class DeadlineInputs:
 def take_limits(
     size: DeadlineInputs, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
 ) -> TakeLimits:
-    """Limits of a take. With `stop` the job ends anyway and no pause is too long for it.
+    """Return the time limits of one tree's take. With `stop` the job ends anyway, so no pause is too long.
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
@@ -99,30 +107,34 @@ def take_limits(
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
-    """The time limit for collapsing this much memory: twice the usual time."""
+    """Return the time limit for collapsing this much memory into huge pages: twice the usual time."""
     return 5 * _SECOND + 5 * _SECOND * candidate_bytes / (1 << 30)
 
 
 def restore_limits(size: DeadlineInputs) -> RestoreLimits:
-    """Limits of a restore."""
+    """Return the time limits of one tree's restore."""
     skeleton = 30 * _SECOND + _SECOND * size.processes / 20 + _CONNECTION * size.connections
     return RestoreLimits(skeleton=skeleton, go=GO)
 
 
 def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
-    """What a tree's sockets add to the default limit of a pause, in whole seconds. A move also rebuilds and
-    reroutes them."""
+    """Return what a tree's sockets add to the default pause limit, in whole seconds. A migration gets more,
+    because it also rebuilds and reroutes them.
+    """
     return (_CONNECTION * sockets * (3 if moving else 1)) // _SECOND * _SECOND
 
 
 def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
-    """How long a stopped tree waits for the others. A job that ends with its take can wait longer."""
+    """Return how long a stopped tree waits for the others. A job that ends with its take can wait longer."""
     return HOLD if stop else max_pause
 
 
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:
-    """How long the coordinator waits for the votes of each phase of a take. A node gives up by itself when
-    its tree has been paused for `max_pause`; nobody waits for longer than that for it."""
+    """Return how long the coordinator waits for the votes of each phase of a take.
+
+    A node aborts by itself when its tree has been paused for `max_pause`, so waiting longer would gain
+    nothing.
+    """
     return {
         Phase.PLAN: PLAN,
         Phase.CUT: GPU,
@@ -142,18 +154,19 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
 
 
 def undo_limit(*, gpu: bool) -> timedelta:
-    """How long nodes may take to report their trees' state after an aborted take. A copy of GPU memory to the
-    host must finish before it is copied back."""
+    """Return how long nodes may take to report their trees' state after an aborted take. A copy of GPU memory
+    to the host must finish before it is copied back.
+    """
     return GIVE_UP + 2 * GPU if gpu else GIVE_UP
 
 
 def restored_hold(*, gpu: bool) -> timedelta:
-    """How long a rebuilt tree waits for the others. On some of them GPU memory may be under way."""
+    """Return how long a restored tree waits for the other trees, which may still be copying GPU memory."""
     return HOLD + GPU if gpu else HOLD
 
 
 def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
-    """How long the coordinator waits for the votes of each phase of a restore."""
+    """Return how long the coordinator waits for the votes of each phase of a restore."""
     return {
         Phase.PLAN: PLAN,
         Phase.FETCH: PAGES,
@@ -165,39 +178,51 @@ def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
 
 
 def migration_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
-    """How long the coordinator waits for the votes of each phase of a move. In the pause, the nodes' own
-    deadlines come first."""
+    """Return how long the coordinator waits for the votes of each phase of a migration. During the pause, the
+    nodes' own deadlines expire first.
+    """
     paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
     running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
     return running | dict.fromkeys(paused, max_pause + NETWORK)
 
 
 def quiesce_limits(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:
-    """How long ranks may stand still in the first try of a cut, and how long any try may last."""
+    """Return how long ranks may make no progress in the first try to reach a quiesce point, and how long any
+    try may last.
+    """
     return nccl_timeout / 30, nccl_timeout
 
 
 def nccl_probe(nccl_timeout: timedelta) -> timedelta:
-    """For a connection between two nodes. At least until TCP has repeated its SYN twice (RFC 6298)."""
+    """Return the time limit of a test connection between two nodes. It lets TCP repeat its SYN at least twice
+    (RFC 6298).
+    """
     return max(4 * _SECOND, nccl_timeout / 15)
 
 
 def nccl_lease(nccl_timeout: timedelta) -> timedelta:
-    """Well within UP's limit, because ranks whose worker has died come that much later than their peers."""
+    """Return how long frozen ranks wait for us before they resume by themselves.
+
+    It is well within UP's limit, because ranks whose worker has died reach UP that much later than their
+    peers.
+    """
     return min(NCCL_LEASE, nccl_timeout / 2)
 
 
 def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
-    """How long a rank waits for its peers in UP. After an abort, they may still be copying GPU memory to
-    the host and back, at 1 GB/s."""
+    """Return how long a rank waits for its peers in UP. After an abort, they may still be copying GPU memory
+    to the host and back, at 1 GB/s.
+    """
     return nccl_timeout + 2 * _SECOND * gpu_bytes / 1e9
 
 
 def nccl_resumed(up: timedelta) -> timedelta:
-    """How long until ranks run or have given up. They may have to finish DOWN first."""
+    """Return how long it may take until ranks run again or have given up. They may have to finish
+    DOWN first.
+    """
     return 2 * up + GO
 
 
 def container_poll_seconds(waited: float) -> float:
-    """Seconds until all nodes are asked again for a job's containers, after `waited` seconds."""
+    """Return the seconds until all nodes are asked again for a job's containers, after `waited` seconds."""
     return min(max(waited / 10, 0.2), 5.0)

@@ -1,7 +1,7 @@
 """A TCP connection whose frames are encrypted and authenticated with a shared key.
 
 Not TLS: a node's certificate can't authenticate a client, and Python's ssl module takes the interpreter lock
-for every 16 KiB. The key is new for each move and comes from the coordinator over mutual TLS.
+for every 16 KiB. The key is new for each migration and comes from the coordinator over mutual TLS.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 _VERSION = b"cw-pages 1"
 _HEAD = struct.Struct("<BI")
-"""Kind and length of the plain text."""
+"""A frame's header: its kind, and the length of its plain text."""
 _RANDOM, _TAG, _NONCE = 32, 16, 12
 _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
@@ -32,8 +32,10 @@ _OPTIONS = (
 
 
 class EncryptedConnection:
-    """Each direction of each connection has its own AES-256-GCM key, and frames are numbered: a frame that
-    is changed, replayed, reflected or out of order is rejected. For one thread at a time.
+    """Sends and receives encrypted frames, for one thread at a time.
+
+    Each direction of each connection has its own AES-256-GCM key, and frames are numbered: a frame that is
+    changed, replayed, reflected or out of order is rejected.
 
     :param most: the largest frame to accept, in bytes.
     :param handshake: time limit for each step in which both ends prove that they have the key.
@@ -71,7 +73,7 @@ class EncryptedConnection:
         self._link.sendall(frame)
 
     def receive(self) -> tuple[int, memoryview]:
-        """The next frame's kind and bytes, which the next call overwrites."""
+        """Return the next frame's kind and bytes. The next call overwrites those bytes."""
         head = self._read(memoryview(bytearray(_HEAD.size)))
         kind, size = _HEAD.unpack(head)
         if size > len(self._plain):

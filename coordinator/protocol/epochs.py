@@ -1,4 +1,4 @@
-"""Numbers of operations: each is larger than every earlier one on the same job."""
+"""Epochs number the operations on a job in increasing order, so that a node can refuse a stale one."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from cw_snapshot.errors import CwError
 
 _MAX_JOBS = 256
 _FORGOTTEN = "*"
-"""The key of the newest epoch that was dropped. It stands for every job without a key."""
+"""The key under which the newest dropped epoch is kept. It applies to every job that has no entry."""
 
 
 class Epochs:
-    """The newest operation of each job, kept in a file of bounded size."""
+    """The newest epoch of each job, kept in a file of bounded size."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
 
     def newest(self, job: str) -> int:
-        """0 when there was none."""
+        """Return the job's newest epoch, or 0 if it has none."""
         known = read_json(self._path) or {}
         return int(known.get(job, known.get(_FORGOTTEN, 0)))
 
     def newest_of_trees(self, job: str) -> int:
-        """As :meth:`newest`, of all trees that a node has of a job; their keys are JOB/TREE."""
+        """Return the newest epoch among this node's trees of a job, whose keys are JOB/TREE."""
         known = read_json(self._path) or {}
         wanted = (job, _FORGOTTEN)
         return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
 
     def next(self, job: str, seen: int = 0) -> int:
-        """The number of a new operation: larger than all before.
+        """Record and return the epoch of a new operation, which is larger than all before.
 
         :param seen: the newest epoch the nodes know, perhaps from another coordinator or before a clock
             correction.
@@ -44,7 +44,7 @@ class Epochs:
         return epoch
 
     def begin(self, job: str, epoch: int) -> bool:
-        """Remember that an operation begins; false when a newer one, or this one, has begun before."""
+        """Record that an operation begins. Return False if this one or a newer one has begun before."""
         with self._lock:
             known = read_json(self._path) or {}
             if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):
@@ -54,7 +54,7 @@ class Epochs:
             return True
 
     def trim(self) -> None:
-        """Older releases kept every job."""
+        """Drop the oldest entries from a file of an older release, which kept every job."""
         with self._lock, suppress(OSError, CwError):
             if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))

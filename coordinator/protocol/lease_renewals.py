@@ -14,12 +14,14 @@ _SIGNATURE_BYTES = 32
 
 
 def now() -> float:
-    """Seconds on a clock that nobody sets, and that goes on while the machine is suspended."""
+    """Return seconds on a clock that nobody sets, and that goes on while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Renewal(NamedTuple):
-    """A guard's request. The grant repeats it, so it is of no use to another guard or at a later time."""
+    """A guard's request to renew its lease. The grant repeats all fields, so it can't be replayed to another
+    guard or at a later time.
+    """
 
     job: str
     serial: int
@@ -28,7 +30,7 @@ class Renewal(NamedTuple):
     node: str
     witness: str
     sent: float
-    """On the guard's clock."""
+    """When the request was sent, on the guard's clock."""
 
     def signed(self, kind: bytes, key: str) -> bytes:
         text = kind + json.dumps(self).encode()
@@ -36,9 +38,9 @@ class Renewal(NamedTuple):
 
 
 def verify_renewal(datagram: bytes, kind: bytes, key_of: Callable[[str], str | None]) -> Renewal | None:
-    """None for anything but a properly signed datagram of that kind.
+    """Decode a datagram of this kind. Return None if it is malformed or not properly signed.
 
-    :param key_of: the key of a job's lease. Gets untrusted names.
+    :param key_of: returns the key of a job's lease. It is called with untrusted job ids.
     """
     try:
         renewal = Renewal(*json.loads(datagram[len(kind) : -_SIGNATURE_BYTES]))

@@ -1,4 +1,7 @@
-"""The decisions of a lease's guards and witnesses. Times are seconds on the deciding machine's own clock.
+"""The rules of leases, which prove that a tree on a silent node is dead. This module does no I/O.
+
+A tree's *lease guard* lets it run only while a majority of *witnesses*, which are agents, renews its lease.
+Times are seconds on the clock of the machine that applies the rule.
 
 Invariant: once a majority of a lease's witnesses has stopped renewing it, none of its guarded trees lives
 longer than the largest :meth:`LeaseState.seconds_left` that they report.
@@ -20,7 +23,7 @@ SHORTEST_TERM, LONGEST_TERM = 2.0, 3600.0
 DRIFT = 1.01
 """How much faster one clock may run than another. NTP slews by at most 0.05 % (adjtimex(2))."""
 KILL_SECONDS = 0.25
-"""For the kernel to pass SIGKILL from the guard to cw-init and on to the tree."""
+"""Allowance for the kernel to pass SIGKILL from the guard to cw-init and on to the tree."""
 _MAX_LEASES = 4
 
 
@@ -30,11 +33,13 @@ def majority(witnesses: Collection[str]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The right of one start or restore of a job to run."""
+    """Permission for one incarnation of a job to run, which its trees must keep renewing with the
+    witnesses.
+    """
 
     job: str
     serial: int
-    """Names and orders a job's leases. Incarnation numbers can't: they repeat."""
+    """Identifies and orders a job's leases. Incarnation numbers can't do that, because they may repeat."""
     incarnation: int
     started: str
     trees: int
@@ -43,10 +48,10 @@ class Lease:
     """HOST:PORT by node. Fixed for the life of the lease."""
     key: str = field(repr=False)
     complete: bool = False
-    """No tree runs without a guard."""
+    """True once every tree of the job has a lease guard."""
 
     def deadline(self, granted: Mapping[str, float]) -> float:
-        """When a guard must end its tree.
+        """Return the time at which a guard must kill its tree.
 
         :param granted: for each witness, when the guard sent the newest request that it granted.
         """
@@ -56,7 +61,7 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class LeaseHolder:
-    """A guard, as a witness knows it. A tree has two while it moves."""
+    """A lease guard, as a witness knows it. A tree has two while it is migrated."""
 
     serial: int
     tree: int
@@ -65,35 +70,35 @@ class LeaseHolder:
 
 
 def remaining(term: float, silence: float) -> float:
-    """How long a tree may still live after so many seconds without a grant."""
+    """Return how long a tree may still live after `silence` seconds without a renewal."""
     return max(0.0, term * DRIFT + KILL_SECONDS - silence)
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseState:
-    """What a witness keeps of a job. A changed book must be durable before the witness answers.
+    """What a witness knows of one job's leases. A change must be on disk before the witness answers.
 
     `silence` is the time since each guard's last grant, or since the witness started if that is shorter.
     """
 
     leases: tuple[Lease, ...] = ()
-    """Oldest first."""
+    """The job's latest leases, oldest first."""
     holders: Mapping[str, LeaseHolder] = field(default_factory=dict)
     fenced: int = 0
     """No lease up to this serial is renewed."""
     void: bool = False
-    """The job has since begun again without a lease, so these prove nothing about it."""
+    """True if the job has since begun again without a lease, so that these leases prove nothing about it."""
 
     def seconds_left(self, silence: Mapping[str, float]) -> dict[str, float]:
         return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
 
     @property
     def current(self) -> Lease | None:
-        """The lease that is renewed."""
+        """The lease that this witness still renews, if any."""
         return self.leases[-1] if self.leases and self.leases[-1].serial > self.fenced else None
 
     def admit(self, lease: Lease, gone: Collection[str], silence: Mapping[str, float]) -> LeaseState | None:
-        """Make a lease the current one; None if that is refused.
+        """Return the state in which `lease` is the current lease, or None if it is refused.
 
         :param gone: guards whose trees are known to have ended.
         """
@@ -108,7 +113,7 @@ class LeaseState:
         return LeaseState((lease,) if self.void else (*self.leases, lease)[-_MAX_LEASES:], {}, self.fenced)
 
     def grant(self, serial: int, guard: str, tree: int, node: str) -> LeaseState | None:
-        """Renew; None if that is refused."""
+        """Return the state after renewing a guard's lease, or None if the renewal is refused."""
         if (lease := self.current) is None or lease.serial != serial:
             return None
         if guard in self.holders:
@@ -119,5 +124,7 @@ class LeaseState:
         return replace(self, fenced=max(self.fenced, serial))
 
     def withdraw(self, serial: int) -> LeaseState:
-        """Forget the lease of a failed operation. Its guards still stand in the way of the next one."""
+        """Return the state without the lease of a failed operation. Its guards still block the next lease
+        until they run out.
+        """
         return replace(self, leases=tuple(lease for lease in self.leases if lease.serial != serial))

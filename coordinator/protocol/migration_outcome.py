@@ -1,7 +1,8 @@
-"""The verdict of a move, and how a node without a coordinator asks the deciding node for it.
+"""The outcome of a migration, and how a node that has lost its coordinator asks the deciding node for it.
 
-Question and answer are one UDP datagram each, at the address and port of the decider's agent, signed with a
-key of this move. A verdict never changes, so loss, repeats and replays do no harm.
+Question and answer are one UDP datagram each, at the address and port of the deciding node's agent, signed
+with a key of this migration. An outcome never changes, so loss, repeats and replays do no harm. The outcome
+is written in coordinator/node/migration/commit.py.
 """
 
 from __future__ import annotations
@@ -21,30 +22,32 @@ _HELLO, _HERE, _SETTLE = "hello", "here", "settle"
 
 
 class MigrationOutcome(StrEnum):
-    """Which copy of the moving trees lives."""
+    """Whether a migration is committed or aborted, and so which copy of its trees lives."""
 
     WENT = "went"
-    """Those on the destinations."""
+    """Committed: the trees on the destinations live."""
     ENDED = "ended"
-    """Those on the sources: the move is off."""
+    """Aborted: the trees on the sources live."""
 
 
 @dataclass(frozen=True, slots=True)
 class DecidingNode:
-    """The node that keeps a move's verdict."""
+    """The destination node that writes and keeps a migration's outcome."""
 
     node: str
     address: str
     """HOST:PORT of its agent."""
     key: str
-    """In hex."""
+    """The key that signs this migration's datagrams, in hex."""
 
     def is_reachable(self, operation: str, limit: timedelta) -> bool:
-        """Whether questions get through. Decides nothing."""
+        """Return whether the node answers our datagrams. Asking this does not decide the outcome."""
         return self._ask(operation, _HELLO, limit) == _HERE
 
     def ask_outcome(self, operation: str, limit: timedelta) -> MigrationOutcome | None:
-        """The verdict, which becomes ENDED if there was none yet. None if there is no answer."""
+        """Return the outcome, or None if there is no answer. Asking aborts a migration that is not yet
+        committed.
+        """
         word = self._ask(operation, _SETTLE, limit)
         return MigrationOutcome(word) if word in tuple(MigrationOutcome) else None
 
@@ -59,7 +62,7 @@ class DecidingNode:
 
 
 def datagram_socket(address: str) -> tuple[socket.socket, Any]:
-    """A UDP socket that suits HOST:PORT, and that address resolved."""
+    """Resolve HOST:PORT, and return a UDP socket of the right family with the resolved address."""
     host, _, port = address.rpartition(":")
     found = socket.getaddrinfo(host.strip("[]") or None, port, 0, socket.SOCK_DGRAM, 0, socket.AI_PASSIVE)
     family, *_, resolved = found[0]
@@ -69,10 +72,10 @@ def datagram_socket(address: str) -> tuple[socket.socket, Any]:
 def answer_datagram(
     question: bytes, key_of: Callable[[str], str | None], settle: Callable[[str], MigrationOutcome]
 ) -> bytes | None:
-    """The answer to a datagram; None for anything but a properly signed question.
+    """Return the answer to a datagram, or None if it is not a properly signed question.
 
-    :param key_of: the key of an operation that this node decides. Gets untrusted names.
-    :param settle: returns an operation's verdict, which it sets to ENDED if there is none.
+    :param key_of: returns the key of an operation that this node decides. It is called with untrusted names.
+    :param settle: returns an operation's outcome, after aborting the migration if it has none yet.
     """
     try:
         key, operation, word = _verify(question, key_of)
@@ -92,5 +95,5 @@ def _verify(datagram: bytes, key_of: Callable[[str], str | None]) -> tuple[str, 
     _, operation, word, _ = datagram.decode("ascii").split(" ")
     key = key_of(operation)
     if key is None or not hmac.compare_digest(datagram, _signed(key, operation, word)):
-        raise ValueError("not signed with the key of that move")
+        raise ValueError("not signed with the key of that migration")
     return key, operation, word

@@ -1,90 +1,91 @@
-"""Choosing the NIC over which ranks will meet in UP, before the cut. Pure.
+"""Choose the NIC over which NCCL will recreate its communicators after a take. This module does no I/O.
 
-NCCL makes a communicator over one NIC, whatever carries its data. A job that outlives that NIC would not
-outlive a take.
+NCCL bootstraps a communicator over one NIC, whatever carries its data. A job can survive the loss of that
+NIC, but it would not survive its next take. So the NICs are tested before the ranks are frozen.
 
-A *site* is the ranks of one tree that have one network namespace and bootstrap address. Sites that share
-communicators form a ring, in which each connects to the next. That finds any dead NIC and any partition, and
-costs a node the same at every size. Only a ring that fails tries its other NICs, all at once.
+A *rank group* (`site` on the wire) is the ranks of one tree that have one network namespace and bootstrap
+address. Groups that share communicators form a ring, in which each connects to the next. That finds any dead
+NIC and any partition, and costs a node the same at every size. Only a ring that fails tries its other NICs,
+all at once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 
-from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    BindReply,
+    FailureReply,
+    ProbeReply,
+    ProbeTargets,
+    QuiesceReply,
+    QuiesceReport,
+    QuiesceStep,
+    RankGroupJson,
+    RankReply,
+)
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 
 DEFAULT_NIC = ""
-"""In place of a NIC's name: the address that NCCL has chosen."""
-BUSY_REPORT = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
-"""Part of a node's first question. An older coordinator reads only this, and so answers with a target."""
+"""Stands for the address that NCCL has chosen itself, where a NIC's name is expected."""
+BUSY_REPORT: QuiesceReport = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
+"""Sent along with a node's first report. An older coordinator reads only this part, takes the node for busy,
+and starts another round.
+"""
 _MAX_REASONS = 8
-
-
-class NicStep(StrEnum):
-    """What all nodes do next, with a value for each of their sites."""
-
-    PROBE = "probe"
-    BIND = "bind"
-    REFUSE = "refuse"
 
 
 @dataclass(slots=True)
 class _RankGroup:
-    member: str
-    comms: Sequence[str]
-    told: Facts | None
-    """`address`, `listeners` by NIC, their `token`, and `binds` if it can use another NIC. None for a tree
-    whose agent is too old."""
-    asked: Facts = field(default_factory=dict)
+    participant: str
+    report: RankGroupJson
+    targets: ProbeTargets = field(default_factory=dict)
     reached: Sequence[str] = ()
     nic: str = DEFAULT_NIC
 
 
 @dataclass(slots=True)
 class _Ring:
-    sites: list[_RankGroup]
+    groups: list[_RankGroup]
     unchecked: list[str]
-    """Members with an older agent."""
+    """The participants whose agents are too old to test their NICs."""
     nics: Sequence[str] = (DEFAULT_NIC,)
-    """Those being tried."""
+    """The NICs that are being tried; empty once one is chosen."""
     faults: list[str] = field(default_factory=list)
 
-    def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup, Facts]]:
-        for site, following in zip(self.sites, self.sites[1:] + self.sites[:1], strict=True):
-            yield site, following, following.told or {}
+    def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup]]:
+        return zip(self.groups, self.groups[1:] + self.groups[:1], strict=True)
 
     def assign_probes(self) -> None:
-        for site, _, told in self.pairs():
-            site.asked = {
-                n: [*told["listeners"][n], told["token"]] for n in self.nics if n in told["listeners"]
-            }
+        for group, following in self.pairs():
+            listeners, token = following.report["listeners"], following.report["token"]
+            group.targets = {nic: (*listeners[nic], token) for nic in self.nics if nic in listeners}
 
     def evaluate(self) -> bool:
-        """False if no NIC is left to try."""
+        """Choose a NIC that all groups have reached, or else the NICs to try next. Return False if none is
+        left.
+        """
         for nic in self.nics:
-            if all(nic in site.reached for site in self.sites):
+            if all(nic in group.reached for group in self.groups):
                 self.nics = ()
-                for site in self.sites:
-                    site.nic = nic
+                for group in self.groups:
+                    group.nic = nic
                 return True
         if not self.nics:
             return True
         self.faults += [
-            f"{site.member or 'this node'} does not reach {following.member or 'itself'} at "
-            + (f"{told['listeners'][nic][0]} ({nic})" if nic else told["address"])
+            f"{group.participant or 'this node'} does not reach {following.participant or 'itself'} at "
+            + (f"{following.report['listeners'][nic][0]} ({nic})" if nic else following.report["address"])
             for nic in self.nics
-            for site, following, told in self.pairs()
-            if nic not in site.reached
+            for group, following in self.pairs()
+            if nic not in group.reached
         ]
         if DEFAULT_NIC not in self.nics:
             return False
-        told = [site.told or {} for site in self.sites]
-        self.nics = sorted(set.intersection(*(set(one["listeners"]) for one in told)) - {DEFAULT_NIC})
-        if self.unchecked or not all(one["binds"] for one in told):
+        reports = [group.report for group in self.groups]
+        self.nics = sorted(set.intersection(*(set(one["listeners"]) for one in reports)) - {DEFAULT_NIC})
+        if self.unchecked or not all(one["binds"] for one in reports):
             self.faults.insert(0, "an agent or the job's libcwnccl.so is too old to use another NIC")
             return False
         if not self.nics:
@@ -92,7 +93,18 @@ class _Ring:
         return bool(self.nics)
 
 
-def _rings(sites: Sequence[_RankGroup]) -> list[_Ring]:
+def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, Sequence[str]]) -> list[_Ring]:
+    """Put the rank groups that share communicators, directly or through others, into one ring.
+
+    :param groups: by participant.
+    :param unchecked: the communicators of each participant whose agent is too old to test its NICs.
+    """
+    everybody: list[tuple[str, Sequence[str], _RankGroup | None]] = []
+    for name in sorted({*groups, *unchecked}):
+        if name in unchecked:
+            everybody.append((name, unchecked[name], None))
+        else:
+            everybody += [(name, group.report["comms"], group) for group in groups[name]]
     parents: dict[str, str] = {}
 
     def root(comm: str) -> str:
@@ -101,74 +113,82 @@ def _rings(sites: Sequence[_RankGroup]) -> list[_Ring]:
             comm = parent
         return comm
 
-    for site in sites:
-        for comm in site.comms:
-            parents[root(comm)] = root(site.comms[0])
+    for _, comms, _ in everybody:
+        for comm in comms:
+            parents[root(comm)] = root(comms[0])
     rings: dict[str, _Ring] = {}
-    for site in sites:
-        if site.comms:
-            ring = rings.setdefault(root(site.comms[0]), _Ring([], []))
-            if site.told is None:
-                ring.unchecked.append(site.member)
+    for name, comms, group in everybody:
+        if comms:
+            ring = rings.setdefault(root(comms[0]), _Ring([], []))
+            if group is None:
+                ring.unchecked.append(name)
             else:
-                ring.sites.append(site)
+                ring.groups.append(group)
     return list(rings.values())
 
 
 class QuiesceRounds:
-    """The coordinator's side of the phase CUT. Members with an older agent wait, frozen, for the choice."""
+    """The coordinator's side of the phase CUT: first choose the NICs, then search for a quiesce point.
 
-    def __init__(self, cut: QuiesceSearch) -> None:
-        self._cut = cut
-        self._sites: dict[str, list[_RankGroup]] = {}
+    Participants with an older agent skip the choice, and wait for it with their ranks frozen.
+    """
+
+    def __init__(self, search: QuiesceSearch) -> None:
+        self._search = search
+        self._groups: dict[str, list[_RankGroup]] = {}
         self._rings: list[_Ring] = []
 
-    def __call__(self, reports: Mapping[str, Facts], now: float) -> Mapping[str, Facts]:
+    def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> Mapping[str, QuiesceReply]:
         if any("sites" in report for report in reports.values()):
             self._begin(reports)
             return self._probe(reports)
         if not any("reached" in report for report in reports.values()):
-            return self._cut(reports, now)
-        for member, sites in self._sites.items():
-            for site, reached in zip(sites, reports[member]["reached"], strict=True):
-                site.reached = reached
+            return self._search(reports, now)
+        for participant, groups in self._groups.items():
+            for group, reached in zip(groups, reports[participant]["reached"], strict=True):
+                group.reached = reached
         if failed := [ring for ring in self._rings if not ring.evaluate()]:
             why = [fault for ring in failed for fault in ring.faults][:_MAX_REASONS]
-            return self._replies(reports, {m: {"step": NicStep.REFUSE, "why": why} for m in self._sites})
+            return self._replies(
+                reports, {m: FailureReply(step=QuiesceStep.REFUSE, why=why) for m in self._groups}
+            )
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
-        replies = {
-            member: {"step": NicStep.BIND, "values": [site.nic for site in sites]}
-            for member, sites in self._sites.items()
+        replies: dict[str, BindReply] = {
+            participant: {"step": QuiesceStep.BIND, "values": [group.nic for group in groups]}
+            for participant, groups in self._groups.items()
         }
         # One node notes it for all.
         replies[min(replies)] |= {
             "avoided": [fault for ring in self._rings for fault in ring.faults][:_MAX_REASONS],
-            "unchecked": [member for ring in self._rings for member in ring.unchecked][:_MAX_REASONS],
+            "unchecked": [name for ring in self._rings for name in ring.unchecked][:_MAX_REASONS],
         }
         return self._replies(reports, replies)
 
-    def _begin(self, reports: Mapping[str, Facts]) -> None:
-        everybody = []
-        for member, report in sorted(reports.items()):
+    def _begin(self, reports: Mapping[str, QuiesceReport]) -> None:
+        unchecked = {}
+        for name, report in sorted(reports.items()):
             if "sites" in report:
-                self._sites[member] = [_RankGroup(member, told["comms"], told) for told in report["sites"]]
-                everybody += self._sites[member]
+                self._groups[name] = [_RankGroup(name, group) for group in report["sites"]]
             else:
-                comms = [comm["id"] for status in report["statuses"] for comm in status["comms"]]
-                everybody.append(_RankGroup(member, comms, None))
-        self._rings = _rings(everybody)
+                unchecked[name] = [comm["id"] for status in report["statuses"] for comm in status["comms"]]
+        self._rings = _rings(self._groups, unchecked)
 
-    def _probe(self, reports: Mapping[str, Facts]) -> dict[str, Facts]:
+    def _probe(self, reports: Mapping[str, QuiesceReport]) -> dict[str, QuiesceReply]:
         for ring in self._rings:
             ring.assign_probes()
-        values = {member: [site.asked for site in sites] for member, sites in self._sites.items()}
-        return self._replies(reports, {m: {"step": NicStep.PROBE, "values": v} for m, v in values.items()})
+        replies: dict[str, ProbeReply] = {
+            name: {"step": QuiesceStep.PROBE, "values": [group.targets for group in groups]}
+            for name, groups in self._groups.items()
+        }
+        return self._replies(reports, replies)
 
     @staticmethod
-    def _replies(reports: Mapping[str, Facts], replies: Mapping[str, Facts]) -> dict[str, Facts]:
+    def _replies(
+        reports: Mapping[str, QuiesceReport], replies: Mapping[str, QuiesceReply]
+    ) -> dict[str, QuiesceReply]:
         return {
-            member: replies.get(member)
-            or {"step": QuiesceStep.TARGET, "values": [{} for _ in report["statuses"]]}
-            for member, report in reports.items()
+            participant: replies.get(participant)
+            or RankReply(step=QuiesceStep.TARGET, values=[{} for _ in report["statuses"]])
+            for participant, report in reports.items()
         }

@@ -1,6 +1,6 @@
-"""What the lead asks of one member of an operation.
+"""What the coordinator asks of each participant at the start of a take, a restore or a migration.
 
-Each member gets its own order, which is its role. All orders of an operation have the same phases.
+Each participant gets a request of its own. All requests of an operation have the same phases.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.protocol.barrier import (
     TAKE,
     Phase,
 )
+from cw_snapshot.coordinator.protocol.messages.restore import RestoreRecord
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NodeTakeRequest:
-    """Take one tree."""
+    """Asks a node to take one tree."""
 
     job: str
     tree: int = 0
@@ -44,12 +45,14 @@ class NodeTakeRequest:
     gpu: bool = False
     plan_only: bool = False
     collapse: bool = False
-    """The wire carries neither this nor `fault`."""
+    """First collapse small pages into huge pages. Neither this nor `fault` is sent to agents."""
     fault: InjectedShadowFault | None = None
     nccl: timedelta | None = None
-    """With `gpu`: take NCCL's communicators down, within this time. None for agents that can't."""
+    """With `gpu`: the time limit for destroying NCCL's communicators. None if an agent is too old
+    for that.
+    """
     shelf: str = ""
-    """Where pages go first in the node's cache; empty to bypass it."""
+    """The entry of the node's cache to which pages go first; empty to bypass the cache."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
@@ -61,7 +64,9 @@ class NodeTakeRequest:
 
 @dataclass(frozen=True, slots=True)
 class AddressTables:
-    """Old addresses mapped to new ones; `BeginRestore` in wire/agent.proto explains each table."""
+    """Tables from a job's old IP addresses to its new ones; `BeginRestore` in wire/agent.proto
+    explains each.
+    """
 
     own: Mapping[str, str]
     peers: Mapping[str, str]
@@ -71,23 +76,25 @@ class AddressTables:
 
 @dataclass(frozen=True, slots=True)
 class NodeRestoreRequest:
-    """Restore one tree."""
+    """Asks a node to restore one tree."""
 
     job: str
     tree: int
     snapshot: str
     manifest: ManifestRef
     incarnation: int
-    record: Mapping[str, Any]
+    record: RestoreRecord
     """The tree's JobRecord at the take; empty for a tree that we did not start."""
     files: FilePolicy
     redirect_to: Path | None
     trust: bool
     plan_only: bool
     addresses: AddressTables | None = None
-    """None if the tree is the whole job, and keeps its addresses."""
+    """The address changes of a restore on other nodes; None if the tree is the whole job and keeps its
+    addresses.
+    """
     into: Placeholder | None = None
-    """Its new container. `record` then has that container's labels and owner."""
+    """The container to restore into, if any. `record` then has that container's labels and owner."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
@@ -95,7 +102,9 @@ class NodeRestoreRequest:
 
 
 class MigrationRole(StrEnum):
-    """What a member does in a move. A moving tree has two members."""
+    """What a participant does in a migration. A migrating tree has two participants: a source and a
+    destination.
+    """
 
     SOURCE = "source"
     DESTINATION = "destination"
@@ -104,7 +113,9 @@ class MigrationRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeMigrationRequest:
-    """Play a role for one tree in a move; `BeginMove` in wire/agent.proto explains the fields."""
+    """Asks a node to play one role for one tree in a migration; `BeginMove` in wire/agent.proto explains the
+    fields.
+    """
 
     job: str
     tree: int
@@ -117,7 +128,7 @@ class NodeMigrationRequest:
     trust: bool = False
     addresses: AddressTables | None = None
     operation: str = ""
-    """Filled in on the way to the node."""
+    """The operation's id. It is set only on the node, from the stream's first message."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:

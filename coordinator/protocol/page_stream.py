@@ -1,8 +1,8 @@
-"""The link on which a moving tree's bytes go from its source to its destination.
+"""The encrypted TCP connections that carry a migrating tree's memory from its source to its destination.
 
-The source listens and the destination dials, several times. Each connection carries one parcel at a time and
-its acknowledgement, so packing, sending and taking in overlap between connections. Format:
-docs/internals/migration.md.
+The source listens, and the destination opens several connections. Each carries one batch of pages at a time
+and its acknowledgement, so packing, sending and receiving overlap between connections.
+docs/internals/migration.md has the format.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 CONNECTIONS = 6
-"""For pages. One more is kept free for urgent parcels."""
+"""The number of connections for pages. One more is kept free for urgent batches."""
 _RAW, _ZSTD, _PROBE, _ACK = range(4)
 _HANDLING = struct.Struct("<d")
-"""An acknowledgement holds the seconds that the destination spent on the parcel."""
+"""The body of an acknowledgement: the seconds that the destination spent on the batch."""
 
 
 class PageStreamError(CwError):
-    """The link for the job's pages at {address} failed: {why}.
+    """The connection for the job's pages at {address} failed: {why}.
 
     Fix: the destination must reach every TCP port of the source at that address; --interface selects
     another one.
@@ -43,21 +43,23 @@ class PageStreamError(CwError):
 
 
 class CompressionChooser:
-    """Decides whether compressing a parcel gets it across sooner, from moving averages. Pure."""
+    """Decides from moving averages whether compressing a batch gets it across sooner."""
 
     _SAMPLE_EVERY = 32
     _UNPACKING = 1.4
     """Decompression adds about this factor to the time that compression takes."""
 
     def __init__(self) -> None:
-        self._parcels = 0
+        self._batches = 0
         self._sent = self._sending = self._saved = self._saving = 0.0
 
     def should_compress(self) -> bool:
-        """Ask once per parcel. Now and then it says yes only to learn."""
-        self._parcels += 1
+        """Return whether to compress the next batch. Now and then it says yes only to get a new
+        measurement.
+        """
+        self._batches += 1
         pays = self._saved * self._sending > self._UNPACKING * self._saving * self._sent
-        return pays or self._parcels % self._SAMPLE_EVERY == 0
+        return pays or self._batches % self._SAMPLE_EVERY == 0
 
     def sent(self, nbytes: int, seconds: float) -> None:
         self._sent, self._sending = 0.8 * self._sent + nbytes, 0.8 * self._sending + seconds
@@ -67,7 +69,7 @@ class CompressionChooser:
 
 
 class _StreamEnd:
-    """One end's sockets, which any thread may break."""
+    """The sockets of one end of the stream. Any thread may shut them down with :meth:`fail`."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -75,7 +77,7 @@ class _StreamEnd:
         self._failure: Exception | None = None
 
     def fail(self, error: Exception) -> Exception:
-        """Break the link and wake all that wait on it. Returns the first failure."""
+        """Shut down all connections, which wakes the threads that wait on them. Return the first failure."""
         if isinstance(error, OSError):
             error = PageStreamError(address=self._address, why=error.strerror or str(error))
         self._failure = self._failure or error
@@ -106,11 +108,11 @@ class _SenderConnection:
 
 
 class PageStreamSender(_StreamEnd):
-    """The source's end; a :class:`~cw_snapshot.snapshot.migration.sender.PageSender` once it has accepted.
+    """The source's end of the stream. After :meth:`accept` it serves as the migration's `PageSender`.
 
     :param host: our address to listen on.
     :param key: known to these two ends and the coordinator only.
-    :raises PageLinkError: from every method, unless :meth:`fail` named another cause.
+    :raises PageStreamError: from every method, unless :meth:`fail` named another cause.
     """
 
     def __init__(self, host: str, key: bytes) -> None:
@@ -130,7 +132,7 @@ class PageStreamSender(_StreamEnd):
         self._threads = ThreadPoolExecutor(2 * CONNECTIONS, "page link")
         self._counting = threading.Lock()
         self.wire_bytes = 0
-        """Of parcels, after compression."""
+        """Bytes of batches sent so far, after compression."""
 
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
@@ -155,11 +157,11 @@ class PageStreamSender(_StreamEnd):
         self._send_all([len] * count, _PROBE, urgent=False)
         return count * BATCH_BYTES / (time.monotonic() - begun)
 
-    def send(self, parcels: Iterable[BatchPacker], *, urgent: bool = False) -> None:
-        self._send_all(parcels, _RAW, urgent=urgent)
+    def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
+        self._send_all(batches, _RAW, urgent=urgent)
 
-    def _send_all(self, parcels: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
-        waiting, turn, lanes = iter(parcels), threading.Lock(), self._express if urgent else self._free
+    def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
+        waiting, turn, lanes = iter(batches), threading.Lock(), self._express if urgent else self._free
 
         def work() -> None:
             try:
@@ -204,10 +206,10 @@ class PageStreamSender(_StreamEnd):
 
 
 class PageStreamReceiver(_StreamEnd):
-    """The destination's end.
+    """The destination's end of the stream.
 
-    :param take_in: called with each parcel, from several threads.
-    :param failed: called with the cause when the link ends, also when the source closes it.
+    :param take_in: called with each batch, from several threads.
+    :param failed: called with the cause when the stream ends, also when the source closes it.
     """
 
     def __init__(
@@ -218,7 +220,10 @@ class PageStreamReceiver(_StreamEnd):
         self._failed = failed
 
     def connect(self, port: int, key: bytes, limit: timedelta) -> None:
-        """:raises PageLinkError: the source can't be reached, or has another key."""
+        """Open all connections to the source, and receive on each in a thread.
+
+        :raises PageStreamError: the source can't be reached, or has another key.
+        """
         try:
             for _ in range(CONNECTIONS + 1):
                 one = self._keep(socket.create_connection((self._address, port), limit.total_seconds()))
@@ -235,7 +240,7 @@ class PageStreamReceiver(_StreamEnd):
                 begun = time.monotonic()
                 if kind == _ZSTD:
                     if not 0 <= zstandard.frame_content_size(data) <= BATCH_BYTES:
-                        raise ConnectionError("a parcel is too large")
+                        raise ConnectionError("a batch of pages is too large")
                     data = memoryview(decompressor.decompress(data))
                 if kind != _PROBE:
                     self._take_in(data)

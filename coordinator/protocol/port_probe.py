@@ -1,4 +1,6 @@
-"""What a node's kernel says when its agent says nothing."""
+"""Probe the TCP port of an agent that does not answer, to tell a slow or dead agent from an
+unreachable node.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 
 
 class ProbeResult(Enum):
-    """The values are for evidence."""
+    """How the node's kernel answered. Each value is a sentence about the node, for error messages."""
 
     LISTENS = "it is up, and its agent is slow or stopped"
     REFUSES = "it is up without an agent, and jobs outlive their agent"
@@ -17,7 +19,7 @@ class ProbeResult(Enum):
 
 
 def probe(address: str) -> ProbeResult:
-    """Connect to an agent's HOST:PORT. The kernel answers that however busy the agent is."""
+    """Try to connect to an agent's HOST:PORT. The node's kernel answers that however busy the agent is."""
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), deadlines.PROBE.total_seconds()).close()

@@ -1,13 +1,14 @@
-"""The cut: bringing all ranks to a point where they have made the same NCCL calls. Pure.
+"""Find a quiesce point: a point where all ranks have made the same NCCL calls. On the wire, this is phase
+CUT.
 
-A *key* is what must match: a communicator `ID` for collectives, `ID:FROM:TO` for sends and receives. Frozen
-ranks count their calls by key, and may begin another only while they are behind a target *on any key*. The
-targets are the largest counts reported so far.
+Calls are counted by *key*: a communicator `ID` for collectives, `ID:FROM:TO` for sends and receives. A frozen
+rank may begin another call only while it is behind a target *on any key*. The targets are the largest counts
+reported so far.
 
-Invariant: when every rank has reported exactly its targets, no rank can move any more, and every call that
-was begun has been begun by all its peers. NCCL demands one global order of calls, so such a point lies ahead.
+Invariant: when every rank has reported exactly its targets, no rank can proceed, and every call that was
+begun has been begun by all its peers. NCCL demands one global order of calls, so such a point lies ahead.
 Ranks may still fail to reach it, if they wait for each other by other means; then all are thawed, and nothing
-has been destroyed. `tests/coordinator/protocol/test_quiesce.py` searches all interleavings.
+has been destroyed. This module does no I/O, and its tests search all interleavings.
 """
 
 from __future__ import annotations
@@ -15,28 +16,23 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
-from enum import StrEnum
+from typing import Literal
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    FailureReply,
+    QuiesceReply,
+    QuiesceReport,
+    QuiesceStep,
+    RankReply,
+    RankStatus,
+    RankStep,
+)
 
 CallCounts = dict[str, int]
-RankStatus = Facts
-"""A process's answer (docs/internals/nccl-library.md), with its `pid`."""
+
 
 _TRIES = 4
 _MAX_REASONS = 8
-
-
-class QuiesceStep(StrEnum):
-    """What all nodes do next, with a value for each of their processes."""
-
-    TARGET = "target"
-    RETRY = "retry"
-    """Thaw, let the job run for a moment, and freeze again."""
-    PREPARE = "prepare"
-    ARM = "arm"
-    """The last step of a cut that was found."""
-    FAIL = "fail"
 
 
 def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
@@ -48,7 +44,7 @@ def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) ->
 
 
 def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]) -> list[CallCounts]:
-    """For each process, the targets that concern it and that it has not reached."""
+    """Return, for each process, the targets that concern it and that it has not reached."""
     concerning: dict[tuple[str, int | None], list[str]] = defaultdict(list)
     for key in targets:
         comm, *ends = key.split(":")
@@ -67,7 +63,7 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
 
 
 def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
-    """The communicators of which not all ranks have answered, each with a description."""
+    """Return the communicators of which not all ranks have answered, each with a description."""
     ranks: dict[tuple[str, int], set[int]] = defaultdict(set)
     for status in statuses:
         for comm in status["comms"]:
@@ -80,10 +76,11 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
 
 
 class QuiesceSearch:
-    """The coordinator's side. In each round it gets the statuses of all processes, and names the next step.
+    """The coordinator's side of the search. Each round, it gets the statuses of all processes and returns the
+    next step.
 
-    :param patience: how long nothing may change before the ranks are thawed. Doubles with each try.
-    :param longest: a try ends after this time even if ranks keep moving.
+    :param patience: how long nothing may change before the ranks are thawed. It doubles with each try.
+    :param longest: a try ends after this time even if ranks keep making calls.
     """
 
     def __init__(self, patience: timedelta, longest: timedelta) -> None:
@@ -93,18 +90,27 @@ class QuiesceSearch:
         self._last: list[RankStatus] | None = None
         self._begun = self._changed = self._nudged = 0.0
 
-    def __call__(self, reports: Mapping[str, Facts], now: float) -> dict[str, Facts]:
-        """:param reports: by member, its `statuses`.
-        :param now: seconds on a monotonic clock."""
-        members = sorted(reports)
-        statuses = [{**s, "member": member} for member in members for s in reports[member]["statuses"]]
+    def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
+        """Return each participant's next step.
+
+        :param reports: by participant.
+        :param now: seconds on a monotonic clock.
+        """
+        names = [name for name in sorted(reports) for _ in reports[name]["statuses"]]
+        statuses = [status for name in sorted(reports) for status in reports[name]["statuses"]]
         step, values = self._decide(statuses, now)
         if step is QuiesceStep.FAIL:
-            return dict.fromkeys(members, {"step": step, "why": self._failure_reasons(statuses)})  # noqa: RUF024
+            failure: FailureReply = {"step": step, "why": self._failure_reasons(names, statuses)}
+            return dict.fromkeys(sorted(reports), failure)
         each = iter(values or [{}] * len(statuses))
-        return {m: {"step": step, "values": [next(each) for _ in reports[m]["statuses"]]} for m in members}
+        return {
+            name: RankReply(step=step, values=[next(each) for _ in reports[name]["statuses"]])
+            for name in sorted(reports)
+        }
 
-    def _decide(self, statuses: list[RankStatus], now: float) -> tuple[QuiesceStep, Sequence[Facts]]:
+    def _decide(
+        self, statuses: list[RankStatus], now: float
+    ) -> tuple[RankStep | Literal[QuiesceStep.FAIL], Sequence[Mapping[str, int | str]]]:
         if self._last is None:
             self._begun = self._nudged = now
         partial = incomplete_communicators(statuses)
@@ -121,16 +127,17 @@ class QuiesceSearch:
         lagging = unreached_targets(self._targets, statuses)
         if partial or any(lagging) or any(status["busy"] for status in statuses):
             return QuiesceStep.TARGET, lagging
-        ids = {c["id"]: c.get("fresh") for status in statuses for c in status["comms"] if c["rank"] == 0}
+        ids = {c["id"]: c.get("fresh", "") for status in statuses for c in status["comms"] if c["rank"] == 0}
         if not all(ids.values()):
             return QuiesceStep.PREPARE, []
         # A rank that connects its peers in UP would wait in vain for one with an older library.
-        how = {"connect": 1} if all(status.get("connects") for status in statuses) else {}
+        connects: list[bool] = [status.get("connects", False) for status in statuses]
+        how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
         # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
         orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
         return QuiesceStep.ARM, [how | {comm: ids[comm] for comm in order} for order in orders]
 
-    def _try_again(self) -> QuiesceStep:
+    def _try_again(self) -> Literal[QuiesceStep.RETRY, QuiesceStep.FAIL]:
         if self._tries == _TRIES:
             return QuiesceStep.FAIL
         self._tries += 1
@@ -138,10 +145,11 @@ class QuiesceSearch:
         self._targets, self._last = {}, None
         return QuiesceStep.RETRY
 
-    def _failure_reasons(self, statuses: Sequence[RankStatus]) -> list[str]:
+    def _failure_reasons(self, participants: Sequence[str], statuses: Sequence[RankStatus]) -> list[str]:
         found = list(incomplete_communicators(statuses).values())
-        for status, lacks in zip(statuses, unreached_targets(self._targets, statuses), strict=True):
-            who = f"{status['member']} pid {status['pid']}".strip()
+        lagging = unreached_targets(self._targets, statuses)
+        for participant, status, lacks in zip(participants, statuses, lagging, strict=True):
+            who = f"{participant} pid {status['pid']}".strip()
             found += [
                 f"{who} made {status['counts'].get(k, 0)} of {n} calls on {k}" for k, n in lacks.items()
             ]

@@ -32,15 +32,19 @@ class CertificateError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class TlsIdentity:
-    """Who we are, and whose signature we trust. PEM files; the key is readable by root alone."""
+    """The PEM files of our certificate, its key, and the authority that we trust. Only root may
+    read the key.
+    """
 
     authority: Path
     certificate: Path
     key: Path
 
     def check(self) -> None:
-        """:raises CertificateError: a file is invalid or has expired. gRPC would only say that nobody
-        answers."""
+        """Check the files before gRPC uses them, because gRPC would only say that nobody answers.
+
+        :raises CertificateError: a file is invalid or has expired.
+        """
         for path in (self.authority, self.certificate):
             try:
                 first = x509.load_pem_x509_certificates(_read(path))[0]

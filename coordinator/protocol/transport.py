@@ -1,8 +1,8 @@
-"""How the conductor reaches the members of an operation, and what comes back.
+"""The interface through which the coordinator reaches the participants of an operation, and their messages.
 
-There are two kinds of links: a direct call in the same process, and streams to agents. Both also carry a
-member's questions within a phase: its claims of chunks go to the lead's broker. Streams also carry rounds in
-which all members confer; a lone member needs nobody for that.
+There are two transports: direct calls in the same process, and gRPC streams to agents. Streams also carry
+*rounds* within a phase, in which every participant sends a report and waits for its reply; the search for an
+NCCL quiesce point uses them. A lone participant runs its rounds by itself.
 """
 
 from __future__ import annotations
@@ -11,21 +11,19 @@ import queue
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.errors import CwError
-
-Facts = dict[str, Any]
-"""What a member reports of a phase; fit for JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseAnswer:
-    """A vote, with the facts of a yes or the error of a no."""
+    """A participant's vote, with the phase's result for a yes or the error for a no."""
 
     vote: Vote
-    facts: Facts = field(default_factory=dict)
+    result: JsonObject = field(default_factory=dict)
     error: CwError | None = None
 
 
@@ -39,38 +37,40 @@ class BytesDone:
 
 @dataclass(frozen=True, slots=True)
 class RoundReport:
-    """A member's part of a round; it waits for its reply."""
+    """A participant's report in a round. The participant now waits for its reply."""
 
-    facts: Facts
+    report: QuiesceReport
 
 
 @dataclass(frozen=True, slots=True)
 class StreamEnded:
-    """A member will send no more."""
+    """Says that a participant will send no more messages."""
 
     error: CwError | None
-    """Set if its link broke."""
+    """Set if the connection to the participant broke."""
 
 
 @dataclass(frozen=True, slots=True)
 class InboxMessage:
-    """A message from a member."""
+    """A message from a participant, with that participant's name."""
 
     node: str
     what: PhaseAnswer | RoundReport | BytesDone | StreamEnded
 
 
 class Transport(ABC):
-    """The links to all members of one operation. No method raises a member's error: it arrives as a vote."""
+    """The connections to all participants of one operation. No method raises a participant's error: that
+    arrives in `inbox` as a vote.
+    """
 
     epoch: int
     inbox: queue.Queue[InboxMessage]
     cause: Exception | None = None
-    """What stopped the lead. A member in this process adds its evidence to it."""
+    """The error that stopped the coordinator. A participant in this process adds its evidence to it."""
 
     @abstractmethod
     def send_phase(self, phase: Phase) -> None:
-        """Send a phase to every member."""
+        """Tell every participant to run a phase."""
 
     @abstractmethod
     def finish(self, *, durable: bool) -> None:
@@ -78,10 +78,14 @@ class Transport(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Stop sending. A member that has not finished undoes its part; each then sends
+        """Stop sending. A participant that has not finished undoes its part; each then sends
+        :class:`StreamEnded`.
+
         :class:`StreamEnded`.
         """
 
-    def reply(self, replies: Mapping[str, Facts]) -> None:
-        """End a round, if these links carry any."""
+    def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
+        """End a round by sending each participant its reply. Only transports that carry rounds implement
+        this.
+        """
         raise NotImplementedError

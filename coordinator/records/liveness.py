@@ -35,13 +35,7 @@ def process_alive(pid: int, starttime: int, boot: str, space: int = 0) -> bool:
     """Return whether a process runs, as far as we can see. A pid alone proves nothing: start time, boot id
     and pid namespace tell whether it is still the same.
     """
-    if boot != procfs.boot_id() or not is_our_pid_namespace(space):
-        return False
-    try:
-        stat = procfs.read_stat(pid)
-    except procfs.ProcessGoneError:
-        return False
-    return stat.starttime == starttime and stat.state not in "ZX"
+    return boot == procfs.boot_id() and is_our_pid_namespace(space) and procfs.is_running(pid, starttime)
 
 
 def init_holds_lock(status: Path) -> bool | None:

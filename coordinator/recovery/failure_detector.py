@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndec
 from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.recovery.lost_trees import JobLoss, assess_loss, is_outdated, reconstruct_job
@@ -146,7 +147,7 @@ class FailureDetector:
         members = [one.node for one in found.seen if one.state != "lost"]
         with recovery_sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
             for candidate in offered.snapshots:
-                if taken := candidate.commit.summary.get("cluster_job"):
+                if taken := summary_of(candidate.commit).get("cluster_job"):
                     job = reconstruct_job(candidate.commit, found.seen)
                     if lease and lease.incarnation == job.incarnation and lease.started >= taken["started"]:
                         # Witnesses know the exact start, and trees that have moved to silent nodes.

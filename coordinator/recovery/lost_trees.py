@@ -6,10 +6,11 @@ a suspect. No new incarnation begins until each suspect is proven dead.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Literal
 
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, first_start_of
 from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
 
@@ -134,10 +135,10 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
 
     A tree that no node reports keeps the node that it had in the snapshot.
     """
-    recorded = newest.summary["cluster_job"]
-    job = ClusterJob(
-        **{part.name: recorded[part.name] for part in fields(ClusterJob) if part.name in recorded}
-    )
+    recorded = summary_of(newest)["cluster_job"]
+    known = {part.name for part in fields(ClusterJob)}
+    values: Mapping[str, Any] = recorded
+    job = ClusterJob(**{name: value for name, value in values.items() if name in known})
     taken = newest.created.isoformat(timespec="seconds")
     later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
     if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
@@ -184,12 +185,12 @@ def _may_precede(commit: Commit, origin: str, run: str) -> bool:
     `Commit.before` lists only the nearest predecessors, so the times in the ids are compared too.
     """
     later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
-    return not later and run in ("", first_start_of(commit.summary.get("cluster_job") or {}))
+    return not later and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))
 
 
 def _identity(commit: Commit) -> tuple[int, str]:
     return commit.incarnation, _job_field(commit, "started")
 
 
-def _job_field(commit: Commit, field: str) -> str:
-    return str((commit.summary.get("cluster_job") or {}).get(field, ""))
+def _job_field(commit: Commit, field: Literal["started", "restored_from"]) -> str:
+    return str((summary_of(commit).get("cluster_job") or {}).get(field, ""))

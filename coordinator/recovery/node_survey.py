@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_each
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.lost_trees import TreeRecord, assess_loss
 from cw_snapshot.errors import CwError
@@ -41,8 +42,8 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
     """Ask nodes for their records of a job's trees. Waits for `deadlines.SILENCE` at most."""
     at = time.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
-        answers = ask_all(
-            {n: partial(c.ask, "trees", {"job": job}, deadlines.SILENCE) for n, c in clients.items()}
+        answers = ask_each(
+            topics.TREES, {n: (c, JobQuestion(job=job)) for n, c in clients.items()}, deadlines.SILENCE
         )
     answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
     return NodeSurvey(

@@ -11,6 +11,7 @@ from typing import Any
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
@@ -85,7 +86,7 @@ class RecoveryTimer:
         if commit.snapshot == job.restored_from:
             kept_until = datetime.fromisoformat(job.started).timestamp()
         else:
-            kept_until = commit.summary.get("take", {}).get("paused_at") or commit.created.timestamp()
+            kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         self.report.redone_seconds = round(max(0.0, self._died - kept_until), 1)
 
     def time_running(self) -> None:

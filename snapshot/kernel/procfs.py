@@ -144,6 +144,15 @@ def thread_states(pid: int) -> dict[int, str]:
     return {tid: thread_state(pid, tid) for tid in thread_ids(pid)}
 
 
+def is_running(pid: int, starttime: int) -> bool:
+    """Return whether the process with this pid and start time still runs. Its pid alone may be reused."""
+    try:
+        stat = read_stat(pid)
+    except ProcessGoneError:
+        return False
+    return stat.starttime == starttime and stat.state not in "ZX"
+
+
 def has_ended(pid: int) -> bool:
     """Return whether a process has exited. It has not if only its main thread has.
 

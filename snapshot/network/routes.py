@@ -6,11 +6,10 @@ import fcntl
 import logging
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
@@ -18,7 +17,7 @@ from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
 from cw_snapshot.snapshot.network import socket_peers
 from cw_snapshot.snapshot.network.translation import old_addresses, real_addresses, route_records, route_rules
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
-from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteRecord
+from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges, RouteRecord
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +58,7 @@ class TreeRoutes:
                 RouteHolder(folder).start()
                 nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
 
-    def fence(self, routes: Mapping[str, Any]) -> None:
+    def fence(self, routes: RouteChanges) -> None:
         """Drop incoming packets on connections to migrating trees. A target may send before this node has
         switched, and a source may be gone by then; either would end in a reset.
 
@@ -76,7 +75,7 @@ class TreeRoutes:
             )
             _store(folder, replace(record, fenced=tuple(fenced)))
 
-    def switch(self, routes: Mapping[str, Any]) -> None:
+    def switch(self, routes: RouteChanges) -> None:
         """Redirect the fenced connections, and new ones, to the migration's targets."""
         if not (folder := route_records.folder_of(self._init)):
             return
@@ -114,7 +113,7 @@ class TreeRoutes:
                 _store(folder, replace(route_records.read(folder), fenced=()))
 
 
-def switched(record: RouteRecord, routes: Mapping[str, Any]) -> RouteRecord:
+def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     """Return a tree's record as it is after a migration. No I/O, and idempotent."""
     aliases = tuple(Redirect(*each) for each in routes["aliases"])
     flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpSocket, TcpState
@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.network.netns import network_at
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 from cw_snapshot.snapshot.tcp import in_transit
-from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd, PortPair
+from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd, PortPair
 
 _POLL_INTERVAL = timedelta(milliseconds=5)
 _STALL_TIMEOUT = timedelta(milliseconds=1500)
@@ -49,7 +49,7 @@ class AcceptQueueDrain:
         """The inodes of the listeners that the table covers."""
         self._since = 0.0
         self._receivers: set[PortPair] = set()
-        self.facts: dict[str, Any] = {}
+        self.facts: DumpedConnections = {}
         """The result of :meth:`check`, as JSON: the connection ends in transit (`unheld`), and the
         `addresses` of the tree's connections.
         """

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from socket import IPPROTO_TCP
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
@@ -59,6 +59,15 @@ class InTransitEnd(NamedTuple):
         if self.queued:
             return f"{remote} -> {local} waits to be accepted"
         return f"{local} -> {remote} is closed, and its receiver has not read enough to take the rest"
+
+
+class DumpedConnections(TypedDict, total=False):
+    """What a tree's dump has found out about its TCP connections; it crosses the wire."""
+
+    unheld: list[Any]
+    """The connection ends that the dump has left out; each is an `InTransitEnd` as a list."""
+    addresses: list[str]
+    """The local addresses of the tree's connections."""
 
 
 def find(listeners: Collection[int]) -> list[InTransitEnd]:

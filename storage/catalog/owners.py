@@ -6,13 +6,34 @@ A job is identified by owner and id, so two owners' snapshots under one id belon
 from __future__ import annotations
 
 import pwd
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypedDict, TypeVar, cast
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
 ROOT = "uid:0"
 LATEST = "latest:"
+
+
+class OwnerFields(TypedDict, total=False):
+    """The fields of a job's record that say whose job it is."""
+
+    owner: str
+    user: str
+
+
+_Local = TypeVar("_Local", bound=OwnerFields)
+_Cluster = TypeVar("_Cluster", bound=OwnerFields)
+
+
+class OwnedSummary(TypedDict, Generic[_Local, _Cluster], total=False):
+    """The only part of a commit's summary that the repository reads. The coordinator declares the rest."""
+
+    owner: str
+    """The owner of a job in containers. Other jobs have their owner in their record."""
+    job: _Local | None
+    """The record of a job on one machine; None for a tree that we did not start, and in a cluster."""
+    cluster_job: _Cluster
 
 
 def of_uid(uid: int) -> str:
@@ -33,9 +54,10 @@ def of_user(user: str) -> str:
 
 
 def owner_of_commit(commit: Commit) -> str:
-    if owner := commit.summary.get("owner"):
+    summary = cast("OwnedSummary[OwnerFields, OwnerFields]", commit.summary)
+    if owner := summary.get("owner"):
         return str(owner)
-    job = commit.summary.get("cluster_job") or commit.summary.get("job") or {}
+    job = summary.get("cluster_job") or summary.get("job") or {}
     return str(job.get("owner") or of_user(job.get("user", "")))
 
 

@@ -1,0 +1,1 @@
+"""Starting a job's tree on this node, and answering questions about it. Start with `start.py`."""

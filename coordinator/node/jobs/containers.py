@@ -1,4 +1,4 @@
-"""The containers of this node, as what to take and where to restore."""
+"""Resolve a container of this node to the job that is to be taken, or to the target of a restore."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class NotInContainerError(CwError):
 
 
 def container_of(pid: int) -> Container:
-    """:raises NotInContainerError: it is an ordinary process of this machine."""
+    """Return the container that a process is in.
+
+    :raises NotInContainerError: it is an ordinary process of this machine.
+    """
     if (container := lookup.of_pid(pid)) is None:
         raise NotInContainerError(pid=pid)
     return container
@@ -43,7 +46,7 @@ def target_of(container: Container, placeholder: Placeholder) -> TargetContainer
 
 
 def named_target(text: str) -> TargetContainer:
-    """The value of `restore --into`: a pid, NAMESPACE/POD, or a container's name, id or cgroup."""
+    """Resolve the value of `restore --into`: a pid, NAMESPACE/POD, or a container's name, id or cgroup."""
     if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
         pid, container = int(text), container_of(int(text))
     else:
@@ -53,7 +56,8 @@ def named_target(text: str) -> TargetContainer:
 
 
 def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str, int]:
-    """The job id and the root for a take of a container. The root is 0 for a job that has a record.
+    """Return the job id and the root's pid for a take of a container. The pid is 0 for a job that has a
+    record.
 
     :param name: the id that the user gave.
     :raises UsageError: the container holds a job of another id, or part of one that another node leads.

@@ -1,4 +1,4 @@
-"""What this node has of a job."""
+"""Report which trees of a job this node has, and which jobs run here."""
 
 from __future__ import annotations
 
@@ -7,27 +7,25 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, TreesAnswer, TreeStateJson
 from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
 from cw_snapshot.coordinator.settings import Settings
 
 
-def trees(_node: str, settings: Settings, question: Facts) -> Facts:
-    """For `job`: its `trees` here, as `TreeRecord`s (coordinator/recovery/lost_trees.py), and whether this
-    node is `idle`.
-    """
+def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
+    """Answer the topic `trees`: this node's trees of a job, and whether the node runs no job at all."""
     job, stores = question["job"], tree_stores(settings.state_dir)
     found = [_tree_state(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
     return {"trees": found, "idle": not any(running_jobs(settings.state_dir))}
 
 
 def running_jobs(state_dir: Path) -> Iterator[str]:
-    """The job of every tree that runs here."""
+    """Yield the job id of every tree that runs here."""
     for store in (JobStore(state_dir), *tree_stores(state_dir).values()):
         yield from (view.record.id for view in store.all_running())
 
 
-def _tree_state(tree: int, view: JobView) -> Facts:
+def _tree_state(tree: int, view: JobView) -> TreeStateJson:
     record, quiet_for = view.record, None
     with suppress(OSError):
         quiet_for = time.time() - Path(record.log).stat().st_mtime

@@ -18,7 +18,7 @@ BLOCK = 1 << 20
 """Maximum block size in bytes."""
 _STEP = 1 << 16
 _TRIES = 3
-"""To read a block while cw-init does not cut the log."""
+"""How often to read a block again if cw-init shortens the log meanwhile."""
 
 
 class LogGoneError(CwError):
@@ -72,7 +72,7 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: in
 
 
 def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
-    """The offset of the last N lines. An unterminated line counts."""
+    """Return the offset at which the last `lines` lines begin. An unterminated line counts."""
     end = file.seek(0, os.SEEK_END)
     if lines == 0:
         return end
@@ -122,7 +122,7 @@ def read_to_present_end(read: ReadLog, tail: int | None) -> Iterator[LogBlock]:
 def follow(
     reads: Mapping[str, ReadLog], tail: int | None, poll: timedelta, tell: Callable[[str], None]
 ) -> Iterator[tuple[str, bytes]]:
-    """Pieces of several logs as they come, until all their jobs have ended.
+    """Yield pieces of several logs as they are written, until all their jobs have ended.
 
     A node that does not answer is asked again.
 
@@ -159,7 +159,7 @@ class LinePrefixer:
         self._rest: dict[str, bytes] = {}
 
     def lines(self, name: str, data: bytes) -> bytes:
-        """The lines that `data` completes."""
+        """Return the lines that `data` completes, each with its prefix."""
         *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
         if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
             whole, rest = [*whole, rest], b""
@@ -167,7 +167,7 @@ class LinePrefixer:
         return b"".join(self._before(name) + line + b"\n" for line in whole)
 
     def end(self) -> bytes:
-        """The remaining unterminated lines."""
+        """Return the remaining unterminated lines, each with its prefix."""
         return b"".join(self._before(name) + rest + b"\n" for name, rest in self._rest.items() if rest)
 
     def _before(self, name: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Secrets in a job's environment: the store's stay out, the net plugin's key goes in."""
+"""Keep the store's credentials out of a job's environment, and put the net plugin's key in."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from fnmatch import fnmatchcase
 
 NET_KEY = "CWSNAP_NET_KEY"
 _OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
-"""Where boto3 finds keys (botocore/credentials.py); new releases add names."""
+"""The variables in which boto3 finds keys (botocore/credentials.py). It is a pattern, because new releases
+add names.
+"""
 _HARMLESS = (
     "AWS_REGION",
     "AWS_DEFAULT_REGION",
@@ -20,7 +22,7 @@ _HARMLESS = (
 
 
 def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:
-    """The variables that a job does not inherit, because they may open the store.
+    """Return the variables that a job does not inherit, because they may give access to the store.
 
     :param passed: names or shell patterns of those that the user wants it to have.
     """
@@ -33,13 +35,13 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 
 def without_store_keys(environment: Mapping[str, str], passed: Sequence[str]) -> dict[str, str]:
-    """An environment without what is :func:`withheld`."""
+    """Return an environment without the variables that may give access to the store."""
     dropped = withheld(environment, passed)
     return {name: value for name, value in environment.items() if name not in dropped}
 
 
 def with_net_key(environment: Mapping[str, str]) -> dict[str, str]:
-    """An environment with a new key for the net plugin, unless the user has chosen one.
+    """Return an environment with a new key for the net plugin, unless the user has chosen one.
 
     A variable, unlike a file, travels in snapshots to whichever node restores them.
     """

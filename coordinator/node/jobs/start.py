@@ -32,7 +32,9 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _FIRST_PORT = 20000
 _PORTS = 10000
-"""Below the ephemeral range that begins at 32768 (net.ipv4.ip_local_port_range)."""
+"""The number of rendezvous ports. They lie below the ephemeral range, which begins at 32768
+(net.ipv4.ip_local_port_range).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +49,11 @@ class StartRequest:
     allow_io_uring: bool = False
     folder: Path = Path()
     gpu: bool = False
-    """It uses GPUs: set what their snapshots need."""
+    """The job uses GPUs, so it gets the variables and libraries that their snapshots need."""
     stdin: JobInput = NO_INPUT
     """The job's stdin; for local jobs only."""
     pass_env: Sequence[str] = ()
-    """Names or patterns of variables that it inherits although they may open the store."""
+    """Names or patterns of variables that the job inherits although they may give access to the store."""
     lease: timedelta | None = None
     """The term of its lease; for jobs on nodes of a cluster only."""
     findings: Sequence[Finding] = ()
@@ -59,11 +61,11 @@ class StartRequest:
     strict: bool = False
     """The setting `strict_start`."""
     inherited: InheritedSettings | None = None
-    """What an agent gives the job in place of its own limits, priorities and the like."""
+    """The resource limits, priorities and the like that the job gets instead of inheriting the agent's."""
 
 
 def is_torchrun(command: Sequence[str]) -> bool:
-    """Whether a command starts workers by itself with torch's launcher."""
+    """Return whether a command is torch's launcher, which starts the ranks by itself."""
     if Path(command[0]).name == "torchrun":
         return True
     return any(
@@ -75,7 +77,7 @@ def is_torchrun(command: Sequence[str]) -> bool:
 def job_environment(
     base: Mapping[str, str], *, nnodes: int, node_rank: int, address: str, port: int
 ) -> dict[str, str]:
-    """The environment of a job on one node.
+    """Return the environment of a job on one node.
 
     MASTER_ADDR and MASTER_PORT are kept when set. torchrun reads only its own PET_* variables
     (torch/distributed/run.py).
@@ -93,7 +95,8 @@ def job_environment(
 
 
 def free_port(folder: Path) -> int:
-    """A rendezvous port for the job with this folder. A folder gets the same port as long as it is free.
+    """Return a rendezvous port for the job with this folder. A folder gets the same port as long as that is
+    free.
 
     Jobs take seconds to start listening. Two that start together get different ports, even with the same name
     in different state directories.
@@ -137,12 +140,12 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
 
 @dataclass(frozen=True, slots=True)
 class TreePosition:
-    """Which part of a job a tree is."""
+    """Where a tree stands in its job."""
 
     node_rank: int = 0
     nnodes: int = 1
     incarnation: int = 0
-    """The minimum; the same on all nodes."""
+    """The lowest incarnation number that the tree may get; the same on all nodes."""
 
 
 def start_tree(
@@ -154,8 +157,9 @@ def start_tree(
 ) -> JobRecord:
     """Start a job's tree on this node.
 
-    :param environment: of the job, complete but for its user's.
-    :param findings: for its record. Those of a job on several nodes are in the job's.
+    :param environment: the job's environment. The variables of its user, such as HOME, are added here.
+    :param findings: the start findings to keep in the tree's record. A job on several nodes keeps them in the
+        coordinator's record instead.
     :raises JobRunsError: a job of that id runs here.
     """
     command = list(request.command)
@@ -216,7 +220,7 @@ def start_tree(
 
 
 def caller_environment() -> dict[str, str]:
-    """The caller's environment without what belongs to cw-snapshot."""
+    """Return the caller's environment without cw-snapshot's own variables."""
     given = caller_context.current.environment if caller_context.current else os.environ
     kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
     if "CW_SNAPSHOT_OWN_OPENBLAS" in given:

@@ -1,4 +1,4 @@
-"""Looking for findings on this node, before a tree starts or is restored (docs/guides/snapshots.md)."""
+"""Check this node before a tree starts or is restored, for anything that would make its takes fail."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
     from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
-    from cw_snapshot.coordinator.protocol.transport import Facts
 
 
 def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False) -> list[Finding]:
-    """The findings about a tree outside containers."""
+    """Return the start findings for a tree that runs outside containers."""
     return start_checks.findings(
         StartFacts(environment, gpu, restored, ordinary_user=caller_context.ordinary_uid() is not None)
     )
@@ -28,7 +28,7 @@ def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False
 def in_container(
     pid: int, settings: Settings, environment: Mapping[str, str], *, gpu: bool, restored: bool = False
 ) -> list[Finding]:
-    """The findings about a tree that comes into the container of this placeholder."""
+    """Return the start findings for a tree that will run in the container of process `pid`."""
     container = lookup.of_pid(pid)
     return start_checks.findings(
         StartFacts(environment, gpu, restored, container, pid, settings.trusts(container))
@@ -36,41 +36,44 @@ def in_container(
 
 
 def of_restore(
-    order: NodeRestoreRequest,
+    request: NodeRestoreRequest,
     metadata: Mapping[str, Any],
     settings: Settings,
     planned: Sequence[Finding] = (),
 ) -> list[dict[str, Any]]:
-    """The findings about the new place of a snapshot's tree, and the lead's, as its record keeps them.
+    """Return the start findings for a restored tree, with the coordinator's, in the form that its record
+    keeps.
 
-    :param planned: those that the restore's plan has made.
-    :raises StartRefusedError: the lead's settings or this node's refuse them.
+    :param planned: the findings of the restore's own plan.
+    :raises StartRefusedError: there are findings, and the coordinator or this node sets `strict_start`.
     """
     words = metadata["processes"][0].get("environment", ())
     environment = dict(word.partition("=")[::2] for word in words)
     gpu = "libcwnccl.so" in environment.get("LD_PRELOAD", "")
-    if order.into:
-        found = in_container(order.into.pid, settings, environment, gpu=gpu, restored=True)
+    if request.into:
+        found = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)
     else:
         found = on_node(environment, gpu=gpu, restored=True)
-    lead = order.record.get("start", {})  # an older one says nothing
-    strict = settings.strict_start or bool(lead.get("strict"))
-    return to_record(order.job, [*from_record(lead.get("findings", ())), *found, *planned], strict=strict)
+    sent = request.record.get("start", {})  # an older one says nothing
+    strict = settings.strict_start or bool(sent.get("strict"))
+    return to_record(request.job, [*from_record(sent.get("findings", ())), *found, *planned], strict=strict)
 
 
-def is_trusted_with_root(order: NodeRestoreRequest, settings: Settings) -> bool:
-    """Whether a restore goes into a container that could take over criu, and whose owner may."""
-    if not (order.into and settings.trusted_owners):
+def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> bool:
+    """Return whether a restore goes into a container that could take over criu, and whose owner is trusted
+    with that.
+    """
+    if not (request.into and settings.trusted_owners):
         return False
     from cw_snapshot.snapshot.containers.preflight_checks import can_trace_us
 
-    return settings.trusts(lookup.of_pid(order.into.pid)) and can_trace_us(order.into.pid)
+    return settings.trusts(lookup.of_pid(request.into.pid)) and can_trace_us(request.into.pid)
 
 
-def answer(_node: str, settings: Settings, question: Facts) -> Facts:
-    """The `findings` about a tree of `job` with this `environment`, and `gpu` for --gpu.
+def answer(_node: str, settings: Settings, question: StartQuestion) -> StartAnswer:
+    """Answer the topic `start`: the start findings for a tree that is about to start here.
 
-    :raises StartRefusedError: this node's own settings refuse them.
+    :raises StartRefusedError: there are findings, and this node sets `strict_start`.
     """
     found = on_node(question["environment"], gpu=question["gpu"])
     return {"findings": to_record(question["job"], found, strict=settings.strict_start)}

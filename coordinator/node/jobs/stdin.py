@@ -1,4 +1,4 @@
-"""What a job may read from stdin: a file that it opens itself, or nothing.
+"""Decide what a job gets as stdin: a file that it opens itself, or nothing.
 
 A pipe or a terminal would end with the command that starts the job, and no restore could bring it back.
 """
@@ -17,7 +17,7 @@ class JobInput:
     """What becomes of the stdin of the command that starts a job."""
 
     file: Path | None = None
-    """The job reads this file from its beginning; None: it reads nothing."""
+    """The file that the job reads from its beginning; None if it reads nothing."""
     lost: str = ""
     """Describes the input that the job won't get; empty if there is none."""
 
@@ -26,7 +26,7 @@ NO_INPUT = JobInput()
 
 
 def input_of(fd: int = 0) -> JobInput:
-    """The input that a job can get from an open descriptor."""
+    """Return the input that a job can get from an open descriptor."""
     try:
         facts, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
         if stat.S_ISREG(facts.st_mode):
@@ -60,7 +60,7 @@ def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
 
 
 def _has_ended(fd: int) -> bool:
-    """Whether all writers of a pipe have gone, and it is empty."""
+    """Return whether a pipe is empty and all its writers have gone."""
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     return any(event & select.POLLHUP and not event & select.POLLIN for _, event in poll.poll(0))

@@ -1,7 +1,8 @@
-"""A node's promise in a move: its tree stays parked until the verdict is known, and then obeys it.
+"""Commit or abort a migration on this node. :meth:`PreparedState.commit` is the commit point.
 
-The promise is a file with all that this takes, so it outlives the worker. Whoever holds the tree's lock keeps
-it. Every step may be repeated.
+In YIELD, each node prepares: its tree stays paused until the outcome is known, and a file holds all that is
+needed to apply either outcome. That file outlives the worker. Whoever holds the tree's lock applies the
+outcome, and every step may be repeated.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
@@ -17,13 +18,22 @@ from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
 from cw_snapshot.coordinator.records.jobs.decision_log import PREPARED_FILE, DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.state import write_json
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes
+from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+
+
+class MigrationCancelledError(CwError):
+    """The migration was cancelled: {why}."""
+
+    code = "move-called-off"
+    exit_code = ExitCode.ABORTED
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedRecord:
-    """The file of a promise."""
+    """The content of a prepared tree's file, promise.json."""
 
     operation: str
     job: str
@@ -33,86 +43,113 @@ class PreparedRecord:
     routes: dict[str, Any]
     decider: dict[str, str]
     worker: dict[str, Any]
-    """Arguments of :func:`~cw_snapshot.coordinator.records.liveness.process_alive`."""
+    """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
     due: float
-    """CLOCK_MONOTONIC at which the pause is as long as it may be."""
+    """CLOCK_MONOTONIC at which the pause reaches its limit."""
 
 
 class PreparedState:
-    """After WENT: :meth:`switch`, :meth:`go`, :meth:`complete`. Or :meth:`apply`, for either verdict."""
+    """A paused tree that waits for its migration's outcome.
 
-    def __init__(self, terms: PreparedRecord, state_dir: Path) -> None:
-        self.terms = terms
-        self.parked = PausedTree.from_json(terms.parked)
-        self._role = MigrationRole(terms.role)
-        self._routes = TreeRoutes(terms.job, terms.tree, self.parked.init)
-        self._ledger = DecisionLog(state_dir)
-        self._store: JobStore = tree_store(state_dir, terms.tree)
-        self._path = self._store.folder(terms.job) / PREPARED_FILE
+    After a commit, call :meth:`switch`, :meth:`go` and :meth:`complete`. :meth:`apply` does all steps of
+    either outcome.
+    """
+
+    def __init__(self, record: PreparedRecord, state_dir: Path) -> None:
+        self.record = record
+        self.tree = PausedTree.from_json(record.parked)
+        self._role = MigrationRole(record.role)
+        self._routes = TreeRoutes(record.job, record.tree, self.tree.init)
+        self._decisions = DecisionLog(state_dir)
+        self._store: JobStore = tree_store(state_dir, record.tree)
+        self._path = self._store.folder(record.job) / PREPARED_FILE
 
     def save(self) -> None:
-        """Not durable, for it is in the pause, and a crash of the node ends the tree too."""
-        write_json(self._path, asdict(self.terms), durable=False)
+        """Write the file. It is not synced, because the job is paused, and a crash of the node ends the tree
+        anyway.
+        """
+        write_json(self._path, asdict(self.record), durable=False)
+
+    def check_intact(self) -> None:
+        """Check that every process of the tree is still there and paused.
+
+        :raises MigrationCancelledError: one was killed or resumed.
+        """
+        if not self.tree.intact():
+            raise MigrationCancelledError(why=f"a process of tree {self.record.tree} was killed or resumed")
+
+    def commit(self) -> None:
+        """Commit the migration, by writing its outcome durably. Only the deciding node calls this, in WENT.
+
+        From this write on, the trees on the destinations are the job, whoever dies.
+
+        :raises MigrationCancelledError: the tree is not intact, or the migration is aborted already.
+        """
+        self.check_intact()
+        if self._decisions.write(self.record.operation, MigrationOutcome.WENT) is not MigrationOutcome.WENT:
+            raise MigrationCancelledError(why="a node stopped waiting before the commit, which aborted it")
 
     def learn_outcome(self) -> MigrationOutcome | None:
-        """Try once to learn the verdict. If there is none yet, asking makes it ENDED."""
-        operation = self.terms.operation
-        if self._ledger.key(operation):
-            return self._ledger.write(operation, MigrationOutcome.ENDED)
-        known = self._ledger.outcome(operation)
-        return known or DecidingNode(**self.terms.decider).ask_outcome(operation, deadlines.OUTCOME_RETRY)
+        """Try once to learn the outcome. Asking aborts a migration that is not yet committed."""
+        operation = self.record.operation
+        if self._decisions.key(operation):
+            return self._decisions.write(operation, MigrationOutcome.ENDED)
+        known = self._decisions.outcome(operation)
+        return known or DecidingNode(**self.record.decider).ask_outcome(operation, deadlines.OUTCOME_RETRY)
 
     def try_to_resolve(self) -> bool:
-        """Keep the promise if the verdict can be had, or no longer matters. Returns whether it is kept."""
-        if verdict := self.learn_outcome():
-            self.apply(verdict)
-        elif not (self._store.knows(self.terms.job) and self._store.find(self.terms.job).runs):
+        """Apply the outcome if it can be learned, or clean up if the job was stopped. Return whether nothing
+        is left to do.
+        """
+        if outcome := self.learn_outcome():
+            self.apply(outcome)
+        elif not (self._store.knows(self.record.job) and self._store.find(self.record.job).runs):
             self._discard()  # somebody has stopped the job
             self._path.unlink(missing_ok=True)
         return not self._path.exists()
 
-    def apply(self, verdict: MigrationOutcome) -> None:
-        if verdict is MigrationOutcome.WENT:
+    def apply(self, outcome: MigrationOutcome) -> None:
+        if outcome is MigrationOutcome.WENT:
             self.switch()
             self.go()
             self.complete()
             return
         with suppress(OSError):  # a full disk must not keep the job paused
-            self._ledger.write(self.terms.operation, verdict)
+            self._decisions.write(self.record.operation, outcome)
         if self._role is MigrationRole.DESTINATION:
             self._discard()
-            self._store.forget(self.terms.job)
+            self._store.forget(self.record.job)
         else:
             if self._role is MigrationRole.STAYING:
                 self._routes.cancel()
             else:
-                self.parked.unlock()
-            self.parked.resume()
+                self.tree.unlock()
+            self.tree.resume()
         self._path.unlink(missing_ok=True)
 
     def _discard(self) -> None:
-        self.parked.discard()
+        self.tree.discard()
         if self._role is not MigrationRole.SOURCE:
             self._routes.cancel()
 
     def switch(self) -> None:
-        """Lead the connections to the destinations. Nothing runs yet."""
-        # First: should the decider die, `--assume-dead` must find out that a node has acted.
-        self._ledger.write(self.terms.operation, MigrationOutcome.WENT)
+        """Reroute the job's connections to the destinations. No tree runs yet."""
+        # First: should the deciding node die, `--assume-dead` must find out that a node has acted.
+        self._decisions.write(self.record.operation, MigrationOutcome.WENT)
         if self._role is not MigrationRole.SOURCE:
-            self._routes.switch(self.terms.routes)
+            self._routes.switch(cast(RouteChanges, self.record.routes))
         if self._role is MigrationRole.DESTINATION:
-            self.parked.unlock()
+            self.tree.unlock()
 
     def go(self) -> None:
         if self._role is not MigrationRole.SOURCE:
-            self.parked.resume()
+            self.tree.resume()
 
     def complete(self) -> None:
         if self._role is MigrationRole.SOURCE:
-            self.parked.discard()
+            self.tree.discard()
         elif self._role is MigrationRole.DESTINATION:
-            self.parked.commit_files()
+            self.tree.commit_files()
         else:
             self._routes.complete()
         self._path.unlink(missing_ok=True)

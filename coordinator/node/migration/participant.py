@@ -1,4 +1,6 @@
-"""What the three roles of a move have in common: everything from YIELD on. And the role of staying."""
+"""What the three roles of a migration have in common: all phases from YIELD, which prepares the commit, to
+the end.
+"""
 
 from __future__ import annotations
 
@@ -7,31 +9,38 @@ import os
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Callable
 from dataclasses import asdict
 from typing import Protocol
 
-from cw_snapshot.coordinator.node.migration.commit import PreparedRecord, PreparedState
+from cw_snapshot.coordinator.node.migration.commit import (
+    MigrationCancelledError,
+    PreparedRecord,
+    PreparedState,
+)
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    MigrationCompleteResult,
+    PauseResult,
+    PhaseFindings,
+    PreCopyInput,
+    RebuildInput,
+)
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
-from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
-PhaseHandlers = dict[Phase, Callable[[], Facts | None]]
+PhaseHandlers = dict[Phase, PhaseHandler]
 
 
 class MigrationTooSlowError(CwError):
@@ -45,15 +54,8 @@ class MigrationTooSlowError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-class MigrationCancelledError(CwError):
-    """The move was called off: {why}."""
-
-    code = "move-called-off"
-    exit_code = ExitCode.ABORTED
-
-
 class MigratingTree(Protocol):
-    """A Departure, an Arrival or a Bystander."""
+    """The tree as a role holds it: a `MigrationSource`, a `MigrationTarget` or a `PausedPeer`."""
 
     def paused_tree(self) -> PausedTree: ...
     def dismiss_guard(self) -> None: ...
@@ -62,43 +64,52 @@ class MigratingTree(Protocol):
 
 
 class MigrationParticipant(Participant):
-    """Until YIELD a guard undoes this work if we die. From then on the promise holds."""
+    """The base of all roles. If we die before YIELD, the tree's guard undoes our work; after it, the agent's
+    watchdog applies the outcome.
+    """
 
     _part: MigratingTree | None = None
     _routes: TreeRoutes | None = None
+    _source: PreCopyInput
+    """On a destination, from AHEAD on: what its source has reported."""
+    _rerouting: RebuildInput | None = None
+    """The route changes that come with REBUILD. A source gets none."""
 
-    def __init__(self, order: NodeMigrationRequest, place: OperationContext) -> None:
-        self._order = order
-        self._place = place
-        self._settings = place.settings
-        self._ledger = DecisionLog(place.settings.state_dir)
-        self._heard: Facts = {}
+    def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
+        self._request = request
+        self._context = context
+        self._settings = context.settings
+        self._decisions = DecisionLog(context.settings.state_dir)
+
         self._findings: list[Finding] = []
-        self._promise: PreparedState | None = None
-        self._handed_over = False
-        self.pause_limit = place.settings.pause_limit.total_seconds()
-        too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=order.job)
+        self._state: PreparedState | None = None
+        self._guard_dismissed = False
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+        too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=request.job)
         self._alarm = threading.Timer(self.pause_limit, self._fail_waits, [too_slow])
         self._alarm.daemon = True
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
-        """What this role does before YIELD."""
+        """Return this role's own handlers, which run after the common one of each phase."""
 
     def _fail_waits(self, error: Exception) -> None:
-        """From any thread: make a phase that waits for another node raise this."""
+        """Make a phase that waits for another node raise `error`. Any thread may call this."""
 
-    def _summary(self) -> Facts:
-        """What this role reports at the end."""
+    def _summary(self) -> MigrationCompleteResult:
+        """Return what this role reports in COMPLETE."""
         return {}
 
-    def receive_input(self, facts: Facts) -> None:
-        self._heard |= facts
+    def receive_input(self, data: PreCopyInput | RebuildInput) -> None:
+        if "routes" in data:
+            self._rerouting = data
+        else:
+            self._source = data
 
     def interrupt(self, why: str) -> None:
         self._fail_waits(MigrationCancelledError(why=why))
 
-    def run_phase(self, phase: Phase) -> Facts:
+    def run_phase(self, phase: Phase) -> JsonObject:
         common: PhaseHandlers = {
             Phase.PLAN: self._open_decision_log,
             Phase.OPEN: self._reach_decider,
@@ -106,27 +117,27 @@ class MigrationParticipant(Participant):
             Phase.YIELD: self._prepare,
             Phase.WENT: self._commit,
             Phase.SWITCH: lambda: self._prepared.switch(),
-            Phase.GO: self._go,
-            Phase.COMPLETE: self._complete,
+            **migration_messages.GO.run_by(self._go),
+            **migration_messages.COMPLETE.run_by(self._complete),
         }
-        facts: Facts = {}
-        for steps in (common, self._handlers()):
-            if phase in steps:
-                facts |= steps[phase]() or {}
+        result: dict[str, object] = {}
+        for handlers in (common, self._handlers()):
+            if phase in handlers:
+                result.update(handlers[phase]() or {})
         found, self._findings = self._findings, []
-        return facts | {"findings": [finding.to_json() for finding in found]}
+        return {**result, **PhaseFindings(findings=[finding.to_json() for finding in found])}
 
     def _open_decision_log(self) -> None:
-        order = self._order
-        if not order.plan_only:
+        request = self._request
+        if not request.plan_only:
             recover_dead_operations()
-            self._ledger.open(order.operation, order.decider.key if order.decides else None)
+            self._decisions.open(request.operation, request.decider.key if request.decides else None)
 
     def _reach_decider(self) -> None:
-        order, decider = self._order, self._order.decider
+        request, decider = self._request, self._request.decider
         old_addresses.exempt_port(int(decider.address.rpartition(":")[2]), "udp")
-        if not any(decider.is_reachable(order.operation, deadlines.OUTCOME_RETRY) for _ in range(5)):
-            what = "if a move's command dies, the job may stay paused until `migrate --settle`"
+        if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in range(5)):
+            what = "if the `migrate` command dies, the job may stay paused until `cw-snapshot settle`"
             fix = "let nodes reach the agents' port by UDP too"
             evidence = f"no answer from UDP {decider.address}"
             self._findings.append(Finding("verdict-unreachable", Severity.WARNING, what, evidence, fix))
@@ -138,52 +149,47 @@ class MigrationParticipant(Participant):
 
     @property
     def _prepared(self) -> PreparedState:
-        assert self._promise is not None, "YIELD comes first"
-        return self._promise
+        assert self._state is not None, "YIELD comes first"
+        return self._state
 
     def _prepare(self) -> None:
-        order, part, pid = self._order, self._part, os.getpid()
+        request, part, pid = self._request, self._part, os.getpid()
         assert part is not None and self.stopped_since is not None
         us = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
-        terms = PreparedRecord(
-            order.operation,
-            order.job,
-            order.tree,
-            order.role,
+        record = PreparedRecord(
+            request.operation,
+            request.job,
+            request.tree,
+            request.role,
             part.paused_tree().to_json(),
-            self._heard.get("routes", {}),
-            asdict(order.decider),
+            {**self._rerouting["routes"]} if self._rerouting else {},
+            asdict(request.decider),
             us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
             self.stopped_since + self.pause_limit,
         )
-        self._promise = PreparedState(terms, self._settings.state_dir)
-        # In this order somebody is always responsible. If both act, we never said yes, and both undo.
-        self._promise.save()
+        self._state = PreparedState(record, self._settings.state_dir)
+        # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
+        # between, both act; but then we never voted yes, so both undo.
+        self._state.save()
         part.dismiss_guard()
-        self._handed_over = True
-        self._refuse_if_disturbed()
-
-    def _refuse_if_disturbed(self) -> None:
-        if not self._prepared.parked.intact():
-            raise MigrationCancelledError(why=f"a process of tree {self._order.tree} was killed or resumed")
+        self._guard_dismissed = True
+        self._state.check_intact()
 
     def _commit(self) -> None:
-        if self._order.decides:
-            self._refuse_if_disturbed()
-            if self._ledger.write(self._order.operation, MigrationOutcome.WENT) is not MigrationOutcome.WENT:
-                raise MigrationCancelledError(why="a node had asked for the verdict before it fell")
+        if self._request.decides:
+            self._prepared.commit()
 
-    def _go(self) -> Facts:
+    def _go(self) -> PauseResult:
         assert self.stopped_since is not None
         self._prepared.go()
         paused, self.stopped_since = time.monotonic() - self.stopped_since, None
         return {"pause_seconds": round(paused, 6)}
 
-    def _complete(self) -> Facts:
-        facts = self._summary()
+    def _complete(self) -> MigrationCompleteResult:
+        result = self._summary()
         self._prepared.complete()
         self._end()
-        return facts
+        return result
 
     def _end(self) -> None:
         self.stopped_since = None
@@ -193,51 +199,24 @@ class MigrationParticipant(Participant):
             self._part.end()
 
     def finish(self, *, durable: bool) -> None:
-        """COMPLETE has cleaned up."""
+        """Do nothing: COMPLETE has already cleaned up."""
 
     def undo(self, error: BaseException | None = None) -> None:
         self.stopped_since = None
         self.interrupt("this node gave up")
         try:
-            if self._routes is not None and not self._handed_over:
+            if self._routes is not None and not self._guard_dismissed:
                 self._routes.cancel()
         finally:
             try:
-                if self._part is not None and not self._handed_over:
+                if self._part is not None and not self._guard_dismissed:
                     self._part.abort()
             finally:
-                if self._promise is not None:
-                    self._promise.apply(MigrationOutcome.ENDED)
+                if self._state is not None:
+                    self._state.apply(MigrationOutcome.ENDED)
                     self._end()
 
     def settle(self) -> None:
         while not self._prepared.try_to_resolve():
             time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
         self._end()
-
-
-class StayingParticipant(MigrationParticipant):
-    """A tree that stays: it pauses with the others, and its connections follow those that move."""
-
-    def __init__(self, order: NodeMigrationRequest, place: OperationContext) -> None:
-        super().__init__(order, place)
-        self._record = place.store.running(order.job)
-        tree = trees.find(self._record.root_pid)
-        limits = deadlines.take_limits(
-            DeadlineInputs(len(tree.members), 0), place.settings.pause_limit, stop=False
-        )
-        self._tree = PausedPeer(tree, name=place.name, limits=limits, guard_log=place.guard_log)
-
-    def _handlers(self) -> PhaseHandlers:
-        return {Phase.OPEN: self._open, Phase.STOP: self._tree.stop, Phase.REBUILD: self._fence}
-
-    def _open(self) -> None:
-        self._part = self._tree
-        self._tree.open()
-        self._routes = TreeRoutes(self._order.job, self._order.tree, self._record.init)
-        self._routes.prepare()
-
-    def _fence(self) -> None:
-        assert self._routes is not None
-        self._tree.check([InTransitEnd(*one) for one in self._heard.get("unheld", ())])
-        self._routes.fence(self._heard["routes"])

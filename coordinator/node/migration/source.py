@@ -1,9 +1,10 @@
-"""The source's part of a move, until YIELD."""
+"""The source's part of a migration, until it is prepared to commit."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from datetime import timedelta
+from typing import cast
 
 from cw_snapshot.coordinator.node.lease_guard_start import lease_of
 from cw_snapshot.coordinator.node.migration.participant import MigrationParticipant, PhaseHandlers
@@ -11,9 +12,17 @@ from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
+from cw_snapshot.coordinator.protocol.messages.migration import (
+    MigrationCompleteResult,
+    OutlineJson,
+    SourceDumpResult,
+    SourcePlanResult,
+    TreeFigures,
+)
+from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.page_stream import PageStreamSender
-from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.cost import tree_size
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -21,11 +30,11 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
 
 _SAMPLE_TIME = timedelta(seconds=2)
-"""How long a plan watches the memory change."""
+"""How long a dry run watches the memory to estimate how fast it changes."""
 
 
 class ContainerMigrationError(CwError):
-    """Job {job} runs in containers, which can't be moved live.
+    """Job {job} runs in containers, which can't be migrated live.
 
     Fix: `cw-snapshot take {job} --stop`, and start its containers on the other nodes.
     """
@@ -35,55 +44,58 @@ class ContainerMigrationError(CwError):
 
 
 class SourceParticipant(MigrationParticipant):
-    """:raises CwError: the job does not run here."""
+    """Sends a tree of this node to its destination.
 
-    def __init__(self, order: NodeMigrationRequest, place: OperationContext) -> None:
-        super().__init__(order, place)
-        self._record = place.store.running(order.job)
+    :raises CwError: the job does not run here.
+    """
+
+    def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        self._record = context.store.running(request.job)
         if self._record.standby:
-            raise ContainerMigrationError(job=order.job)
+            raise ContainerMigrationError(job=request.job)
         tree = trees.find(self._record.root_pid)
         self._job = tree_size.read(tree)
         size = DeadlineInputs(self._job.processes, self._job.private_bytes, self._job.connections)
         self._tree = MigrationSource(
             tree,
             criu=find_criu(),
-            name=place.name,
-            limits=deadlines.take_limits(size, place.settings.pause_limit, stop=False),
-            guard_log=place.guard_log,
-            log_level=place.settings.criu_log_level,
-            library_bytes=place.settings.library_copies,
+            name=context.name,
+            limits=deadlines.take_limits(size, context.settings.pause_limit, stop=False),
+            guard_log=context.guard_log,
+            log_level=context.settings.criu_log_level,
+            library_bytes=context.settings.library_copies,
         )
-        self._link = PageStreamSender(order.link_host, order.link_key)
+        self._stream = PageStreamSender(request.link_host, request.link_key)
 
     def _handlers(self) -> PhaseHandlers:
         return {
-            Phase.PLAN: self._plan,
-            Phase.AHEAD: self._pre_copy,
+            **migration_messages.PLAN.run_by(self._plan),
+            **migration_messages.PRE_COPY.run_by(self._pre_copy),
             Phase.OPEN: self._tree.open,
             Phase.STOP: self._tree.stop,
-            Phase.SKELETON: lambda: {"sockets": self._tree.skeleton(), **self._tree.connections.facts},
+            **migration_messages.SKELETON.run_by(self._dump),
             Phase.REBUILD: self._tree.drain,
         }
 
-    def _plan(self) -> Facts:
+    def _plan(self) -> SourcePlanResult:
         self._findings += self._tree.preflight(self._job)
         return {
-            "outline": self._tree.requirements(),
-            "record": asdict(self._record),
-            "lease": lease_of(self._place.store, self._record),
-            "port": self._link.port,
+            "outline": cast(OutlineJson, self._tree.requirements()),
+            "record": cast(JobRecordJson, asdict(self._record)),
+            "lease": lease_of(self._context.store, self._record),
+            "port": self._stream.port,
             "processes": self._job.processes,
         }
 
-    def _pre_copy(self) -> Facts:
-        self._link.accept(deadlines.PLAN)  # the destination dials once it has found nothing in the way
-        rate = self._link.probe()
-        if self._order.plan_only:
+    def _pre_copy(self) -> TreeFigures:
+        self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
+        rate = self._stream.probe()
+        if self._request.plan_only:
             changing = self._tree.sample_changes(_SAMPLE_TIME)
         else:
             self._part = self._tree
-            self._tree.pre_copy(self._link, self._place.progress)
+            self._tree.pre_copy(self._stream, self._context.progress)
             changing = self._tree.changed_bytes()
         whole = self._job.shared_bytes + self._job.carried_bytes  # no shadow tells what of these has changed
         return {
@@ -92,13 +104,22 @@ class SourceParticipant(MigrationParticipant):
             "link_bytes_per_second": round(rate),
         }
 
-    def _fail_waits(self, error: Exception) -> None:
-        self._link.fail(error)
+    def _dump(self) -> SourceDumpResult:
+        return {"sockets": self._tree.skeleton(), **self._tree.connections.facts}
 
-    def _summary(self) -> Facts:
+    def _fail_waits(self, error: Exception) -> None:
+        self._stream.fail(error)
+
+    def _summary(self) -> MigrationCompleteResult:
         self._findings += self._tree.notes
-        return {**self._tree.stats, "wire_bytes": self._link.wire_bytes}
+        stats = self._tree.stats
+        return {
+            "ahead_bytes": stats["ahead_bytes"],
+            "changed_bytes": stats["changed_bytes"],
+            "ahead_pause_seconds": stats["ahead_pause_seconds"],
+            "wire_bytes": self._stream.wire_bytes,
+        }
 
     def undo(self, error: BaseException | None = None) -> None:
-        self._place.keep_log(self._tree.log, error)
+        self._context.keep_log(self._tree.log, error)
         super().undo(error)

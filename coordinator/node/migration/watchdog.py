@@ -1,4 +1,6 @@
-"""An agent's duties in moves: answering for verdicts, and keeping the promises of workers that have died."""
+"""The agent's duties in migrations: answer questions for their outcomes, and finish those whose worker has
+died.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ _log = logging.getLogger(__name__)
 
 
 class MigrationWatchdog:
-    """Two threads that last as long as the agent.
+    """Runs two threads for as long as the agent lives: one answers UDP datagrams, the other finishes
+    abandoned migrations.
 
     :param renew: answers the guards of leases, which use the same UDP port.
     """
@@ -35,49 +38,56 @@ class MigrationWatchdog:
     def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
         self._renew = renew
         self._state_dir = state_dir
-        self._ledger = DecisionLog(state_dir)
+        self._decisions = DecisionLog(state_dir)
         self._wake = threading.Event()
         self._said: set[str] = set()
 
     def start(self, address: str) -> None:
-        """:param address: HOST:PORT of the agent."""
-        threading.Thread(target=self._watch, name="promises", daemon=True).start()
+        """Start both threads.
+
+        :param address: HOST:PORT of the agent.
+        """
+        threading.Thread(target=self._watch, name="migrations", daemon=True).start()
         try:
             link, resolved = migration_outcome.datagram_socket(address)
             link.bind(resolved)
         except OSError as error:
             self._warn_once(
-                f"warning: can't answer for the verdicts of moves, or for leases, on UDP {address}: {error}"
+                f"warning: can't answer questions about migrations and leases on UDP {address}: {error}"
             )
         else:
-            threading.Thread(target=self._answer, args=(link,), name="verdicts", daemon=True).start()
+            threading.Thread(target=self._answer, args=(link,), name="datagrams", daemon=True).start()
 
     def wake(self) -> None:
-        """A worker has exited."""
+        """Look for abandoned migrations now, for example because a worker has exited."""
         self._wake.set()
 
     def settle(self, operation: str, proposed: MigrationOutcome | None) -> MigrationOutcome | None:
-        """Write a verdict unless there is one. Returns the one that stands."""
+        """Record the `proposed` outcome unless the migration has one. Return the outcome that
+        stands, if any.
+        """
         if proposed is None:
-            return self._ledger.outcome(operation)
-        verdict = self._ledger.write(operation, proposed)
+            return self._decisions.outcome(operation)
+        outcome = self._decisions.write(operation, proposed)
         self.wake()
-        return verdict
+        return outcome
 
     def is_prepared(self, operation: str) -> bool:
-        """Whether a promise of that move has not been kept yet."""
+        """Return whether a tree of this node is prepared for that migration, and has not yet applied its
+        outcome.
+        """
         return any(
             (read_json(path) or {}).get("operation") == operation for path in self._files(PREPARED_FILE)
         )
 
     def _files(self, *names: str) -> list[Path]:
-        """A job stays in the index while it has a promise or a footprint."""
+        """Return the files with these names in the jobs' folders. The index lists every job that has one."""
         stores = tree_stores(self._state_dir).values()
         folders = [store.folder(job) for store in stores for job in store.index.jobs()]
         return [path for name in names for folder in folders if (path := folder / name).exists()]
 
     def _answer(self, link: socket.socket) -> None:
-        ledger = self._ledger
+        decisions = self._decisions
         while True:
             try:
                 question, asker = link.recvfrom(lease_renewals.MAX_BYTES)
@@ -86,12 +96,12 @@ class MigrationWatchdog:
                 else:
                     question = question[: migration_outcome.MAX_BYTES]
                     reply = migration_outcome.answer_datagram(
-                        question, ledger.key, lambda op: ledger.write(op, MigrationOutcome.ENDED)
+                        question, decisions.key, lambda op: decisions.write(op, MigrationOutcome.ENDED)
                     )
                 if reply:
                     link.sendto(reply, asker)
             except Exception as error:
-                self._warn_once(f"warning: a question for a verdict or a lease went unanswered: {error}")
+                self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
         while True:
@@ -105,11 +115,11 @@ class MigrationWatchdog:
                 try:
                     (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
                 except Exception as error:
-                    self._warn_once(f"warning: {path} can't be carried out yet: {error}")
+                    self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
             try:
                 routes.maintain()
             except Exception as error:
-                self._warn_once(f"warning: the routes of moved jobs can't be checked: {error}")
+                self._warn_once(f"warning: the routes of migrated jobs can't be checked: {error}")
             self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if found else _ROUND_SECONDS)
 
     def _resolve(self, path: Path) -> None:
@@ -123,7 +133,7 @@ class MigrationWatchdog:
             path.unlink()
             return
         if process_alive(**document["worker"]):
-            busy = self._ledger.outcome(document["operation"]) and document["role"] == "source"
+            busy = self._decisions.outcome(document["operation"]) and document["role"] == "source"
             patience = deadlines.DISCARD if busy else deadlines.NETWORK
             if time.monotonic() > document["due"] + patience.total_seconds():
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
@@ -134,17 +144,17 @@ class MigrationWatchdog:
         )
 
         with suppress(BusyError), job_lock(path.with_name("lock"), document["job"]):
-            if (terms := read_record(path, PreparedRecord)) and not PreparedState(
-                terms, self._state_dir
+            if (record := read_record(path, PreparedRecord)) and not PreparedState(
+                record, self._state_dir
             ).try_to_resolve():
-                node = terms.decider["node"]
+                node = record.decider["node"]
                 self._warn_once(
-                    f"job {terms.job} stays paused here until {node} gives the verdict of {terms.operation}. "
-                    f"If that node is dead: cw-snapshot migrate {terms.job} --settle --assume-dead {node}"
+                    f"job {record.job} stays paused here until {node} says whether {record.operation} was "
+                    f"committed. If that node is dead: cw-snapshot settle {record.job} --assume-dead {node}"
                 )
 
     def _warn_once(self, text: str) -> None:
-        """Log it once."""
+        """Log a warning, unless the same text was logged before."""
         if text not in self._said:
             self._said.add(text)
             _log.warning("%s", text)

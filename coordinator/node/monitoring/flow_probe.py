@@ -1,4 +1,6 @@
-"""The ends of a TCP connection that begins without a SYN, as every restored one does."""
+"""Open a TCP connection without a SYN, as a restore does, so that `doctor` can test whether the network
+passes it.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +11,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoAnswer, FlowEchoQuestion
 from cw_snapshot.coordinator.settings import Settings
 
 _REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ = 19, 20, 21
 _ON, _OFF_IN_SILENCE = 1, -1
 _QUEUES = (1, 2)
-"""linux/tcp.h: options, values of TCP_REPAIR, and the receive and send queue."""
+"""TCP_RECV_QUEUE and TCP_SEND_QUEUE. These and the constants above are from linux/tcp.h."""
 _FIRST_SEQUENCE = 1000
 
 
@@ -36,9 +38,10 @@ def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> No
     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-def echo(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """Hold the end at `own` of a connection to `peer`, both [IP, port], and echo what comes, until it is
-    silent for `seconds`. The answer's `problem` says why that can't be done."""
+def echo(_node: str, _settings: Settings, question: FlowEchoQuestion) -> FlowEchoAnswer:
+    """Answer the topic `flow-echo`: open our end of a connection without a SYN, and echo what
+    arrives on it.
+    """
     end = socket.socket(socket.AF_INET6 if ":" in question["own"][0] else socket.AF_INET)
     try:
         establish(end, question["own"], question["peer"])

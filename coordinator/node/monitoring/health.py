@@ -1,5 +1,4 @@
-"""What this node's sensors have shown lately. Policies judge it
-(coordinator/policy/healing/health_issues.py).
+"""Read this node's GPU and NIC sensors, and keep their recent history. Policies judge the readings.
 
 Sensors are read only when somebody asks. The history is kept here, so that it outlives a policy runner.
 """
@@ -19,25 +18,32 @@ from typing import Any
 
 from cw_snapshot.coordinator.node import health_nvml
 from cw_snapshot.coordinator.node.monitoring import nic_counters
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    GpuHealthJson,
+    HealthAnswer,
+    HealthQuestion,
+    NicHealthJson,
+)
 from cw_snapshot.coordinator.settings import Settings
 
 _HISTORY_SECONDS = 3600.0
-"""Seconds of history."""
+"""How long readings are kept."""
 _SENSOR_TIMEOUT = timedelta(seconds=3)
 """How long a question waits for one kind of sensor."""
 _HEAT_READINGS = 3
 
 
 class CounterHistory:
-    """How much a counter has grown. Times are monotonic seconds."""
+    """Tracks how much a counter has grown within a time window. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._last: tuple[float, int] | None = None
         self._steps: deque[tuple[float, int]] = deque()
 
     def growth(self, value: int, now: float, window: float) -> int:
-        """Add a reading. Counts only growth that certainly lies in the window; a reset is none."""
+        """Add a reading, and return the growth that certainly lies within the last `window` seconds. A reset
+        counts as no growth.
+        """
         if self._last is not None and value > self._last[1]:
             self._steps.append((self._last[0], value - self._last[1]))
         self._last = now, value
@@ -47,7 +53,7 @@ class CounterHistory:
 
 
 class NvmlProcess:
-    """The process that calls NVML. One that hangs is not replaced: the next would hang beside it."""
+    """The child process that calls NVML. One that hangs is not replaced: the next would hang beside it."""
 
     def __init__(self) -> None:
         self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
@@ -56,7 +62,7 @@ class NvmlProcess:
         """When the unanswered request was sent."""
 
     def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
-        """Its answer, or None if that has not come yet."""
+        """Request a reading, and return it; None if it has not come within `limit`."""
         for _ in range(2):  # it may have left since the last request
             try:
                 return self._exchange(stay, limit)
@@ -92,16 +98,18 @@ class NvmlProcess:
 
 
 class SensorHistory:
-    """Turns readings into the fields of `Nic` and `Gpu` in coordinator/policy/healing/health_issues.py."""
+    """Turns raw sensor readings into changes over a time window."""
 
     def __init__(self) -> None:
         self._counters: dict[tuple[str | int, str], CounterHistory] = defaultdict(CounterHistory)
         self._down_since: dict[str, float | None] = {}
-        """Only of NICs that were once up: unused ports are down all the time."""
+        """Since when each NIC is down; None while it is up. Only NICs that were once up are listed, since
+        unused ports are always down.
+        """
         self._heat: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
         self._xids: dict[int, dict[int, float]] = defaultdict(dict)
 
-    def nic(self, read: nic_counters.NicCounters, now: float, window: float) -> Facts:
+    def nic(self, read: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
         if read.up:
             self._down_since[read.name] = None
         elif self._down_since.get(read.name, now) is None:
@@ -114,8 +122,8 @@ class SensorHistory:
             "down_for": None if since is None else now - since,
         }
 
-    def gpu(self, read: Facts, now: float, window: float) -> Facts:
-        index, found = read["index"], dict(read)
+    def gpu(self, read: GpuHealthJson, now: float, window: float) -> GpuHealthJson:
+        index, found = read["index"], read.copy()
         if "ecc_errors" in read:
             found["ecc_errors"] = self._counters[index, "ecc"].growth(read["ecc_errors"], now, window)
         self._heat[index].append(read.get("temperature", 0))
@@ -125,7 +133,7 @@ class SensorHistory:
 
 
 class NodeSensors:
-    """All of a node. Whatever hangs, it holds at most one of the agent's threads."""
+    """Reads all sensors of a node. A sensor that hangs blocks at most one of the agent's threads."""
 
     def __init__(self, limit: timedelta = _SENSOR_TIMEOUT) -> None:
         self.driver = NvmlProcess()
@@ -134,8 +142,8 @@ class NodeSensors:
         self._nic_names: set[str] = set()
         self._lock = threading.Lock()
 
-    def read(self, kinds: Iterable[str], window: float, stay: float) -> Facts:
-        found: dict[str, Any] = {"problems": []}
+    def read(self, kinds: Iterable[str], window: float, stay: float) -> HealthAnswer:
+        found: HealthAnswer = {"problems": []}
         if not self._lock.acquire(timeout=self.limit.total_seconds()):
             return {"problems": ["its sensors are busy"], "complete": False}
         try:
@@ -147,7 +155,7 @@ class NodeSensors:
             self._lock.release()
         return found
 
-    def _nics(self, found: dict[str, Any], window: float) -> None:
+    def _nics(self, found: HealthAnswer, window: float) -> None:
         try:
             nics = [*nic_counters.interfaces(self.limit, self._nic_names), *nic_counters.rdma_ports()]
         except (OSError, ValueError, subprocess.SubprocessError) as error:
@@ -157,7 +165,7 @@ class NodeSensors:
             self._nic_names = {nic.name for nic in nics}
             found["nics"] = [self._history.nic(nic, time.monotonic(), window) for nic in nics]
 
-    def _gpus(self, found: dict[str, Any], window: float, stay: float) -> None:
+    def _gpus(self, found: HealthAnswer, window: float, stay: float) -> None:
         answer, now = self.driver.read(stay, self.limit), time.monotonic()
         if answer is None:
             found |= {"driver_silent_for": now - (self.driver.asked or now), "complete": False}
@@ -170,7 +178,6 @@ class NodeSensors:
 _SENSORS = NodeSensors()
 
 
-def readings(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """The fields of `SensorReadings` for `sensors` (nic, gpu) over the last `window` seconds. Listens for
-    Xids during the next `stay` seconds."""
+def readings(_node: str, _settings: Settings, question: HealthQuestion) -> HealthAnswer:
+    """Answer the topic `health`."""
     return _SENSORS.read(question["sensors"], float(question["window"]), float(question["stay"]))

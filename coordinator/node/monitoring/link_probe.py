@@ -1,4 +1,4 @@
-"""A node's part of `links --test` (docs/internals/stragglers.md).
+"""A node's part of `network test` (docs/internals/stragglers.md).
 
 The receiver connects, proves the test's key, and counts what arrives by its own clock.
 """
@@ -20,7 +20,18 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    LinkListenAnswer,
+    LinkListenQuestion,
+    LinkMeasureAnswer,
+    LinkMeasureQuestion,
+    LinkTestQuestion,
+    NicJson,
+    NicsAnswer,
+    NoAnswer,
+    PathJson,
+    PathResultJson,
+)
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.native import tool
 
@@ -31,10 +42,10 @@ _SPEED = struct.Struct("12xH14xH14x")
 _tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
 
 
-def nics(_node: str, _settings: Settings, _question: Facts) -> Facts:
-    """`nics`: `name`, `address` with its prefix length (IPv4 if it has one), `carrier`, `speed`."""
+def nics(_node: str, _settings: Settings, _question: LinkTestQuestion) -> NicsAnswer:
+    """Answer the topic `nics`: this node's NICs that have a global address."""
     shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
-    found = []
+    found: list[NicJson] = []
     for link in json.loads(shown.stdout.decode(errors="replace")):
         usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
         if usable and "LOOPBACK" not in link["flags"]:
@@ -46,7 +57,9 @@ def nics(_node: str, _settings: Settings, _question: Facts) -> Facts:
 
 
 def _speed(nic: str) -> int:
-    """Mbit/s; 0 if the driver does not tell. Not from /sys, which may show another network namespace."""
+    """Return a NIC's speed in Mbit/s; 0 if the driver does not tell. It is not read from /sys, which may show
+    another network namespace.
+    """
     command = ctypes.create_string_buffer(struct.pack("I", _ETHTOOL_GSET), _SPEED.size)
     with suppress(OSError), socket.socket() as handle:
         fcntl.ioctl(handle, _SIOCETHTOOL, struct.pack("16sP16x", nic.encode(), ctypes.addressof(command)))
@@ -54,9 +67,10 @@ def _speed(nic: str) -> int:
     return 0 if high == 0xFFFF else int(high << 16 | low)
 
 
-def listen(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """Serve peers that know `key` on `nics` (name: address), each for `patience` seconds, until :func:`close`
-    or for `seconds`. Returns `ports` by NIC, and `errors` for the others."""
+def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> LinkListenAnswer:
+    """Answer the topic `link-listen`: listen on the given NICs, and send data to each peer that knows the
+    test's key.
+    """
     key, ports, errors, listeners = question["key"], {}, {}, []
     for nic, address in question["nics"].items():
         try:
@@ -75,8 +89,8 @@ def listen(_node: str, _settings: Settings, question: Facts) -> Facts:
     return {"ports": ports, "errors": errors}
 
 
-def close(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """Stop listening for the test with this `key`."""
+def close(_node: str, _settings: Settings, question: LinkTestQuestion) -> NoAnswer:
+    """Answer the topic `link-close`: stop listening for a test."""
     _close(question["key"])
     return {}
 
@@ -140,14 +154,13 @@ def _read(peer: socket.socket, count: int, deadline: float) -> bytes:
     return data
 
 
-def measure(_node: str, _settings: Settings, question: Facts) -> Facts:
-    """Receive on all `paths` (`nic`, `address`, `peer`, `port`) at once, for `seconds`; give up after
-    `patience` seconds. Returns `results` in their order: `rate` in bytes per second, or 0 and an `error`."""
+def measure(_node: str, _settings: Settings, question: LinkMeasureQuestion) -> LinkMeasureAnswer:
+    """Answer the topic `link-measure`: receive on all given paths at once, and return their rates."""
     with ThreadPoolExecutor(len(question["paths"])) as pool:
         return {"results": list(pool.map(lambda path: _receive(path, question), question["paths"]))}
 
 
-def _receive(path: Facts, question: Facts) -> Facts:
+def _receive(path: PathJson, question: LinkMeasureQuestion) -> PathResultJson:
     deadline = time.monotonic() + question["patience"] - question["seconds"]
     silence = "no answer"
     try:

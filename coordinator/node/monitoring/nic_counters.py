@@ -19,13 +19,13 @@ class NicCounters(NamedTuple):
     name: str
     up: bool
     losses: int
-    """Of the carrier. Only differences have a meaning."""
+    """How often it has lost its carrier. Only differences between readings have a meaning."""
     errors: int
 
 
 def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCounters]:
-    """Interfaces with an address, and the physical ports of bonds and bridges. Bridges themselves are left
-    out: their carrier comes and goes with containers.
+    """Yield the counters of interfaces with an address, and of the physical ports of bonds and bridges.
+    Bridges themselves are left out: their carrier comes and goes with containers.
 
     Not from /sys/class/net, which shows the network namespace of whoever mounted it.
 
@@ -47,7 +47,9 @@ def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCo
 
 
 def rdma_ports(folder: Path = Path("/sys/class/infiniband")) -> Iterator[NicCounters]:
-    """Named DEVICE:PORT. See Documentation/ABI/stable/sysfs-class-infiniband in Linux."""
+    """Yield the counters of RDMA ports, named DEVICE:PORT (Documentation/ABI/stable/sysfs-class-infiniband in
+    Linux).
+    """
     for port in sorted(folder.glob("*/ports/*")):
         with suppress(OSError):
             yield NicCounters(

@@ -1,4 +1,4 @@
-"""The links that a job's ranks use, as their net plugins report them (docs/guides/network.md)."""
+"""Report how a job's ranks use their NICs, from the statistics of their net plugins."""
 
 from __future__ import annotations
 
@@ -56,9 +56,10 @@ def _silent(why: str) -> dict[str, Any]:
 
 
 def checked_shape(value: Any, shape: Any) -> Any:
-    """The parts of a value that a shape names.
+    """Return the parts of an untrusted JSON value that `shape` names, after checking their types.
 
-    :raises ValueError: one is missing or of another type. A missing flag is false: older plugins lack some.
+    :raises ValueError: a part is missing or of another type. A missing flag counts as false, because older
+        plugins lack some.
     """
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
@@ -74,7 +75,7 @@ def checked_shape(value: Any, shape: Any) -> Any:
 
 
 def rank_of(pid: int) -> int | None:
-    """The variable RANK that a process started with."""
+    """Return the variable RANK that a process started with, or None."""
     with suppress(OSError, ValueError):
         words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
         return next((int(word[5:]) for word in words if word.startswith(b"RANK=")), None)
@@ -92,22 +93,22 @@ class NicUse:
     lanes: int
     lanes_up: int
     sent: int
-    """Bytes of messages that arrived, as `received`; what was sent twice counts once."""
+    """Bytes of messages that arrived; what was sent twice counts once. The same holds for `received`."""
     received: int
     rtt_us: int
-    """The longest of its lanes."""
+    """The longest round-trip time of its connections, in microseconds."""
     failures: int
     """Connections that were lost so far."""
     last_event: str
     last_event_s: int
-    """Seconds ago; -1: there was none."""
+    """Seconds since `last_event`; -1 if there was none."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
 
 def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
-    """One entry per NIC of a process, from the result of :func:`of_processes`."""
+    """Return one entry for each NIC of a process, from the result of :func:`of_processes`."""
     lanes: dict[str, list[tuple[str, Mapping[str, Any]]]] = {nic["nic"]: [] for nic in process["nics"]}
     for comm in process["communicators"]:
         for lane in comm["lanes"]:
@@ -144,7 +145,7 @@ def _use(
 def rates(
     before: Iterable[NicUse], now: Iterable[NicUse], seconds: float
 ) -> dict[tuple[str, int, str], float]:
-    """Bytes per second both ways, by node, pid and NIC."""
+    """Return the bytes per second in both directions together, by node, pid and NIC."""
     known = {(use.node, use.pid, use.nic): use.sent + use.received for use in before}
     found = {}
     for use in now:

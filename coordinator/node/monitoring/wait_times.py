@@ -1,4 +1,4 @@
-"""How long a tree's processes waited, as their profiler and net plugins report it."""
+"""Report how long a tree's processes have waited in NCCL, from their profiler and net plugins."""
 
 from __future__ import annotations
 
@@ -7,7 +7,12 @@ import os
 import time
 
 from cw_snapshot.coordinator.node.monitoring.nic_usage import checked_shape, rank_of
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    PluginWaits,
+    ProcessWaits,
+    WaitsAnswer,
+    WaitsQuestion,
+)
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import procfs, tree
@@ -23,16 +28,18 @@ _TREE_SECONDS = 8
 _TREE_BYTES = 3 << 20
 
 
-def of_tree(_node: str, settings: Settings, question: Facts) -> Facts:
-    """For `job`, `tree` and `seconds`: see :func:`of_processes`."""
+def of_tree(_node: str, settings: Settings, question: WaitsQuestion) -> WaitsAnswer:
+    """Answer the topic `waits`."""
     record = tree_store(settings.state_dir, question["tree"]).running(question["job"])
     return of_processes(record.root_pid, question["seconds"])
 
 
-def of_processes(root: int, seconds: float) -> Facts:
-    """The last `seconds` of the `processes` below a root that use a plugin: `pid`, `rank`, and the replies
-    (docs/internals/stragglers.md). If one of them gives none, only `silent`: the reason."""
-    found = []
+def of_processes(root: int, seconds: float) -> WaitsAnswer:
+    """Return the wait times of the last `seconds` for each process below `root` that uses a plugin.
+
+    If one of them gives no valid reply, the result holds only the reason (docs/internals/stragglers.md).
+    """
+    found: list[ProcessWaits] = []
     deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
     for member in tree.find(root).members:
         try:
@@ -47,15 +54,15 @@ def of_processes(root: int, seconds: float) -> Facts:
         if room < 0 or time.monotonic() > deadline:
             return {"silent": "the processes took too long or sent too much"}
         if replies:
-            found.append({"pid": member.pid, "rank": rank_of(member.pid)} | replies)
+            found.append({"pid": member.pid, "rank": rank_of(member.pid), **replies})
     return {"processes": found}
 
 
-def _ask(pid: int, seconds: float) -> Facts:
-    # A restored or moved process remembers waits from another node. Its start time is that of its arrival.
+def _ask(pid: int, seconds: float) -> PluginWaits:
+    # A restored or migrated process remembers waits from another node. Its start time is that of its arrival.
     started = procfs.read_stat(pid).starttime / os.sysconf("SC_CLK_TCK")
     seconds = max(0.0, min(seconds, time.clock_gettime(time.CLOCK_BOOTTIME) - started))
-    found: Facts = {}
+    found: PluginWaits = {}
     for kind, shape in _REPLIES.items():
         try:
             reply = plugin_control.request(pid, f"waits {int(seconds * 1000)}", kind=kind)

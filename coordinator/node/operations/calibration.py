@@ -1,4 +1,4 @@
-"""The pace of this machine since its boot, kept in the state directory.
+"""Measure this machine's speed for predictions, and keep it in the state directory until the next boot.
 
 Other load can only slow a measurement, so the best one counts. Measurements repeat, often at first, so one
 from a busy moment is soon replaced.
@@ -38,8 +38,9 @@ class _SavedCalibration:
 
 
 def current_calibration(state_dir: Path) -> Calibration:
-    """This machine's best speed. Assumed if it can't be measured or saved: a prediction must not fail a
-    take."""
+    """Return this machine's best measured speed. If measuring or saving fails, return an assumed one: a
+    prediction must not fail a take.
+    """
     path = state_dir / "machine.json"
     boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
     try:
@@ -65,7 +66,7 @@ def current_calibration(state_dir: Path) -> Calibration:
 
 
 def best(one: Calibration, other: Calibration) -> Calibration:
-    """The shorter time of each kind."""
+    """Combine two calibrations, taking the shorter time of each kind."""
     return replace(
         one,
         page_seconds=min(one.page_seconds, other.page_seconds),
@@ -75,7 +76,7 @@ def best(one: Calibration, other: Calibration) -> Calibration:
 
 
 def _saved(document: Any, boot: str) -> _SavedCalibration | None:
-    """The pace that was measured since this boot, on as many cores as there are now."""
+    """Return the saved calibration if it was measured since this boot, on as many cores as there are now."""
     try:
         if document["schema"] != _SCHEMA or document["boot"] != boot:
             return None

@@ -1,4 +1,4 @@
-"""What dead runs have left on this node, and removing it.
+"""Find and remove what dead takes, restores and migrations have left on this node.
 
 A live operation is never touched: its work folder is locked as long as it lives.
 """
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """Something that should not be there."""
+    """One thing that a dead operation has left, with a function that removes it."""
 
     what: str
     evidence: str
@@ -55,13 +55,13 @@ def recover_dead_operations(root: int | None = None) -> None:
 
 
 def find_leftovers() -> list[Leftover]:
-    """Everything that dead takes and restores have left."""
+    """Return everything that dead takes and restores have left."""
     found = [
         Leftover("work folder of a dead operation", str(f), partial(repair_abandoned, f))
         for f in abandoned_folders()
     ]
     found += [
-        Leftover("address translation of a moved job that has ended", str(f), partial(routes.remove, f))
+        Leftover("address translation of a migrated job that has ended", str(f), partial(routes.remove, f))
         for f in routes.abandoned()
     ]
     # A new shadow has no keeper yet, and criu's tables belong to a running take or restore, so leave them all
@@ -79,7 +79,7 @@ def find_leftovers() -> list[Leftover]:
 
 
 def _abandoned(shadow: int) -> bool:
-    """A shadow in use is traced by its keeper."""
+    """Return whether a shadow process is abandoned. One that is in use is traced by its cw-keeper."""
     try:
         status = procfs.status(shadow)
         if status["State"][0] in "ZX" or status["TracerPid"] != "0":
@@ -100,7 +100,7 @@ def _kill(pid: int) -> None:
 
 
 def _criu_tables() -> list[str]:
-    """Tables in our network namespace that criu made to lock connections."""
+    """Return the nftables tables in our network namespace that criu made to lock connections."""
     try:
         done = subprocess.run(
             [tool("nft"), "list", "tables"],

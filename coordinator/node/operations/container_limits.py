@@ -1,4 +1,4 @@
-"""Whether a new container's limits leave room for a snapshot's tree.
+"""Check that a new container's memory and pids limits leave room for the tree that is to be restored.
 
 It is checked beforehand, because with memory.oom.group the kernel kills the whole container, and with it the
 cw-standby that would say why.
@@ -22,10 +22,12 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 
 _MIB = 1 << 20
 _OUR_TASKS = 2
-"""criu and cw-init."""
+"""The tasks that we add to the container: criu and cw-init."""
 _OUR_BYTES = 2 * _MIB
 _PROCESS_BYTES = 256 << 10
-"""Both are lower bounds, of criu and of a process's kernel memory: what may fit must not be refused."""
+"""Kernel memory for each process. Like `_OUR_BYTES` for criu it is a lower bound, so that nothing is refused
+that may fit.
+"""
 
 
 class ContainerTooSmallError(CwError):
@@ -39,8 +41,11 @@ class ContainerTooSmallError(CwError):
 
 
 def restored_bytes(streams: Iterable[ManifestStream]) -> int:
-    """The least memory that the restored tree is charged: its pages that are not zero, their page tables, and
-    what criu reads from its images of pages, which are shared memory and the pages of families."""
+    """Return a lower bound of the memory that the restored tree is charged.
+
+    It counts pages that are not zero, their page tables, and the pages that criu reads from its own images:
+    shared memory, and pages that forked processes share.
+    """
     total = _OUR_BYTES
     for stream in streams:
         if stream.name.startswith("pages/"):
@@ -53,7 +58,7 @@ def restored_bytes(streams: Iterable[ManifestStream]) -> int:
 
 
 class ContainerLimits:
-    """The limits around the placeholder with this pid, as they are before the restore."""
+    """The cgroup limits and usage of the container of process `pid`, as they are before the restore."""
 
     def __init__(self, pid: int) -> None:
         self._folders = cgroups.folders([pid], "memory")  # now: later it may be dead
@@ -61,7 +66,10 @@ class ContainerLimits:
         self._tasks = cgroups.pids_of([pid])
 
     def check(self, streams: Mapping[str, ManifestStream], metadata: Mapping[str, Any]) -> None:
-        """:raises ContainerTooSmallError: the tree can't fit."""
+        """Check the tree's needs against the limits.
+
+        :raises ContainerTooSmallError: the tree can't fit.
+        """
         needed, swap = restored_bytes(streams.values()), cgroups.swap_left(self._folders)
         if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
             why = f"it needs at least {-(-needed // _MIB)} MiB of memory besides what the container uses now"
@@ -72,7 +80,7 @@ class ContainerLimits:
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
 
     def failure_cause(self) -> CwError | None:
-        """Whether a limit explains why the restore has failed."""
+        """Return an error if one of the limits explains why the restore has failed; otherwise None."""
         if killed := list(self._kills()):
             why = "it ran out of memory during the restore"
             return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
@@ -83,7 +91,9 @@ class ContainerLimits:
         return None
 
     def _kills(self) -> Iterator[str]:
-        """In the innermost limit. Kills further out may be other containers'."""
+        """Yield evidence of out-of-memory kills in the innermost cgroup with a limit. Kills further out may
+        be other containers'.
+        """
         for before in self._memory[:1]:
             if now := cgroups.memory_group(Path(before.place)):
                 yield from killed_since([before], [now])

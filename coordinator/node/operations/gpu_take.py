@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
 
 from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.take import PreflightResult, ResumeResult
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 
@@ -20,17 +20,17 @@ class GpuTakeParticipant(TakeParticipant):
     """
 
     _kind = GpuTreeTake
-    _told: Mapping[str, Any] = {}
-    """What PLAN has found."""
+    _preflight_result: PreflightResult
+    """The result of preflight, which runs in PLAN and is reported in OPEN."""
 
-    def _handlers(self) -> dict[Phase, Callable[[], Facts]]:
-        more = {
+    def _handlers(self) -> dict[Phase, PhaseHandler]:
+        return {
+            **super()._handlers(),
             Phase.PLAN: self._prepare,
             Phase.LOCK: self._lock,
             Phase.HOLD: self._hold,
-            Phase.RELEASE: self._release,
+            **take_messages.RELEASE.run_by(self._release),
         }
-        return {**super()._handlers(), **more}
 
     @property
     def _with_gpus(self) -> GpuTreeTake:
@@ -38,36 +38,33 @@ class GpuTakeParticipant(TakeParticipant):
         assert isinstance(node, GpuTreeTake)
         return node
 
-    def _prepare(self) -> Facts:
-        self._told = self._preflight()
+    def _prepare(self) -> None:
+        self._preflight_result = self._preflight()
         self._with_gpus.prepare()
-        return {}
 
-    def _lock(self) -> Facts:
+    def _lock(self) -> None:
         self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         self._with_gpus.lock()
-        return {}
 
-    def _hold(self) -> Facts:
+    def _hold(self) -> None:
         self._with_gpus.hold()
-        return {}
 
-    def _open(self) -> Facts:
+    def _open(self) -> PreflightResult:
         self._with_gpus.open()
-        return dict(self._told)
+        return self._preflight_result
 
-    def _stop_tree(self) -> Facts:
+    def _stop_tree(self) -> None:
         self.pause_limit = self._settings.pause_limit.total_seconds()
-        return super()._stop_tree()
+        super()._stop_tree()
 
-    def _go(self) -> Facts:
-        if not self._order.stop:
+    def _go(self) -> ResumeResult:
+        if not self._request.stop:
             self._with_gpus.restore()
             # Its threads still wait for the other nodes.
             self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         return {}
 
-    def _release(self) -> Facts:
-        if not self._order.stop:
+    def _release(self) -> ResumeResult:
+        if not self._request.stop:
             self._with_gpus.release()
         return self._pause_over()

@@ -6,16 +6,26 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
+from typing import cast
 
 from cw_snapshot.coordinator.node.operations.gpu_take import GpuTakeParticipant
 from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.node.operations.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, NicStep, QuiesceRounds
+from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    QuiesceReply,
+    QuiesceReport,
+    QuiesceStep,
+    RankGroupJson,
+    RankStatus,
+)
+from cw_snapshot.coordinator.protocol.messages.take import ResumeResult
+from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
-from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -29,6 +39,7 @@ from cw_snapshot.snapshot.network.nccl.control import (
     polls,
 )
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 
 
 class NoQuiescePointError(CwError):
@@ -45,7 +56,7 @@ class NcclUnreachableError(CwError):
     """The ranks don't all reach each other over any NIC on which NCCL could make its communicators anew, so a
     take would end the job. Nothing was stopped.
 
-    Fix: repair the link, which `cw-snapshot links --test` finds. To move the job instead, use
+    Fix: repair the link, which `cw-snapshot network test` finds. To restore elsewhere instead, use
     `take --stop --force`: if that take fails, the job is lost. Jobs may use the NICs that CWSNAP_NET_IFNAME
     names, or else NCCL_SOCKET_IFNAME.
     """
@@ -76,24 +87,31 @@ class NcclLostError(CwError):
 
 
 class NcclTakeParticipant(GpuTakeParticipant):
-    """Takes the communicators down before the GPU lock and brings them up afterwards, also after a failure.
-    If we die, the ranks' lease runs out and they come up by themselves."""
+    """Destroys the communicators before the GPU lock and recreates them afterwards, also after a failure.
 
-    def __init__(self, order: NodeTakeRequest, place: OperationContext) -> None:
-        super().__init__(order, place)
-        assert order.nccl is not None
-        self._limit = self._up_limit = order.nccl
-        self._lease = deadlines.nccl_lease(order.nccl)
+    If we die, the frozen ranks stop waiting for us after a while, and recreate them by themselves.
+    """
+
+    def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        assert request.nccl is not None
+        self._limit = self._up_limit = request.nccl
+        self._lease = deadlines.nccl_lease(request.nccl)
         self._ranks = NcclRanks(())
         self._marks: dict[str, float] = {}
-        """CLOCK_MONOTONIC of the points reached."""
+        """CLOCK_MONOTONIC at which each point of the pause was reached."""
         self._destroying = False
         self._lost: NcclLostError | None = None
         self._cause: list[str] = []
         self._renewing = ExitStack()
 
-    def _handlers(self) -> dict[Phase, Callable[[], Facts]]:
-        return {**super()._handlers(), Phase.CUT: self._quiesce, Phase.DOWN: self._down, Phase.UP: self._up}
+    def _handlers(self) -> dict[Phase, PhaseHandler]:
+        return {
+            **super()._handlers(),
+            Phase.CUT: self._quiesce,
+            Phase.DOWN: self._down,
+            **take_messages.UP.run_by(self._up),
+        }
 
     def _find_ranks(self) -> NcclRanks:
         return NcclRanks(member.pid for member in trees.find(self._root).living)
@@ -111,53 +129,56 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._renewing.close()
         self._renewing.enter_context(self._ranks.lease_renewed(self._lease / 5))
 
-    def _choose_nics(self, confer: Callable[[Facts], Facts]) -> None:
-        """While the job runs, because a NIC that is silent costs seconds."""
-        with bootstrap_paths.listening(self._find_ranks().send("status")) as sites:
-            told = confer({**BUSY_REPORT, "sites": [site.to_json() for site in sites]})
-            while told["step"] == NicStep.PROBE:
+    def _choose_nics(self, confer: Callable[[QuiesceReport], QuiesceReply]) -> None:
+        """Test and choose the NICs for recreating the communicators. This is done while the job runs, because
+        a silent NIC costs seconds.
+        """
+        with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
+            described = [cast(RankGroupJson, group.to_json()) for group in groups]
+            reply = confer({**BUSY_REPORT, "sites": described})
+            while reply["step"] == QuiesceStep.PROBE:
                 patience = deadlines.nccl_probe(self._limit)
-                asked = zip(sites, told["values"], strict=True)
-                told = confer(
-                    {"reached": [site.reachable_nics(targets, patience) for site, targets in asked]}
+                asked = zip(groups, reply["values"], strict=True)
+                reply = confer(
+                    {"reached": [group.reachable_nics(targets, patience) for group, targets in asked]}
                 )
-        if told["step"] == NicStep.REFUSE and not (self._order.stop and self._order.force):
-            raise NcclUnreachableError(evidence=told["why"])
-        if told["step"] == NicStep.BIND:
-            for site, nic in zip(sites, told["values"], strict=True):
-                site.bind(nic)
+        if reply["step"] == QuiesceStep.REFUSE and not (self._request.stop and self._request.force):
+            raise NcclUnreachableError(evidence=reply["why"])
+        if reply["step"] == QuiesceStep.BIND:
+            for group, nic in zip(groups, reply["values"], strict=True):
+                group.bind(nic)
             self._tree_take.notes += nccl_findings.check_nics(
-                told.get("avoided", ()), told.get("unchecked", ())
+                reply.get("avoided", ()), reply.get("unchecked", ())
             )
 
-    def _quiesce(self) -> Facts:
+    def _quiesce(self) -> None:
         alone = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(self._limit)))
-        confer = self._place.confer or (lambda report: alone({"": report}, time.monotonic())[""])
+        confer = self._context.confer or (lambda report: alone({"": report}, time.monotonic())[""])
         self._choose_nics(confer)
         statuses = self._freeze()
         while True:
             _expect(statuses, "frozen")
-            told = confer({"statuses": [{**status, "settings": {}} for status in statuses]})
-            match QuiesceStep(told["step"]):
-                case QuiesceStep.FAIL:
-                    raise NoQuiescePointError(evidence=told["why"])
-                case QuiesceStep.RETRY:
-                    self._ranks.send("thaw")
-                    time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
-                    statuses = self._freeze()
-                case QuiesceStep.ARM:
-                    break
-                case step:
-                    self._ranks.send(step, told["values"])
-                    time.sleep(POLL_SECONDS)
-                    statuses = self._ranks.send("status")
+            reply = confer({"statuses": [cast(RankStatus, {**one, "settings": {}}) for one in statuses]})
+            if reply["step"] == QuiesceStep.FAIL:
+                raise NoQuiescePointError(evidence=reply["why"])
+            if reply["step"] == QuiesceStep.ARM:
+                break
+            if reply["step"] == QuiesceStep.RETRY:
+                self._ranks.send("thaw")
+                time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
+                statuses = self._freeze()
+            elif reply["step"] == QuiesceStep.TARGET or reply["step"] == QuiesceStep.PREPARE:
+                self._ranks.send(reply["step"], reply["values"])
+                time.sleep(POLL_SECONDS)
+                statuses = self._ranks.send("status")
+            else:
+                raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
         self._up_limit = deadlines.nccl_up(self._limit, self._tree_take.gpu_bytes)
-        _expect(self._ranks.send(f"arm {_ms(self._up_limit)}", told["values"]), "armed")
+        _expect(self._ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
         self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         self._marks["cut"] = self.stopped_since
-        return {}
 
-    def _down(self) -> Facts:
+    def _down(self) -> None:
         self._destroying = True
         for _ in polls(self._limit):
             statuses = self._ranks.send("down")
@@ -169,41 +190,40 @@ class NcclTakeParticipant(GpuTakeParticipant):
         if statuses:
             self._verify_down()
         self._marks["down"] = time.monotonic()
-        return {}
 
     def _verify_down(self) -> None:
         for _ in range(3):  # threads take a moment to exit
             time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
             found = nccl_findings.after_teardown(trees.find(self._root))
-            if not (bad := remaining_refusals(found, force=self._order.force)):
+            if not (bad := remaining_refusals(found, force=self._request.force)):
                 return
         raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
 
-    def _lock(self) -> Facts:
+    def _lock(self) -> None:
         _expect(self._ranks.send("renew"), "down")
         self._marks["locking"] = time.monotonic()
-        return super()._lock()
+        super()._lock()
 
-    def _hold(self) -> Facts:
+    def _hold(self) -> None:
         self._renewing.close()  # a held rank's lease stands still, and criu can't dump a waiting caller
         _expect(self._ranks.send("renew"), "down")
-        return super()._hold()
+        super()._hold()
 
-    def _skeleton(self) -> Facts:
+    def _skeleton(self) -> DumpedConnections:
         # A snapshot that lacks a rank could never be restored, yet it would be the latest.
         if gone := set(self._ranks.pids) - {member.pid for member in self._tree_take.tree.living}:
             raise NcclFailedError(pid=min(gone), why="it has exited")
         return super()._skeleton()
 
-    def _up(self) -> Facts:
+    def _up(self) -> ResumeResult:
         if not self._ranks.pids:
             return {}
-        if not self._order.stop:
+        if not self._request.stop:
             self._resume()
         marks, report = self._marks, self.report
         times = {name: at and at + marks["locking"] - marks["frozen"] for name, at in report.times.items()}
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
-        if not self._order.stop:
+        if not self._request.stop:
             self._pause_end = time.monotonic()
             times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
             report.pause_seconds = round(times["went"], 6)
@@ -211,14 +231,16 @@ class NcclTakeParticipant(GpuTakeParticipant):
         return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
 
     def _resume(self) -> None:
-        """A loss is raised at the end, because the snapshot may still become durable."""
-        others_may_be_down = self._place.confer is not None and "cut" in self._marks and not self.aborted
+        """Have the ranks recreate their communicators. A failure is only noted here and raised at the end,
+        because the snapshot may still become durable.
+        """
+        others_may_be_down = self._context.confer is not None and "cut" in self._marks and not self.aborted
         if not (self._destroying or others_may_be_down):
             self._ranks.try_send("thaw")
         left = self._ranks.resume(deadlines.nccl_resumed(self._up_limit))
         if any(status["state"] == "lost" for status in left):
             self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
-            self._lost = NcclLostError(job=self._order.job, evidence=describe_statuses(left))
+            self._lost = NcclLostError(job=self._request.job, evidence=describe_statuses(left))
         elif left:
             what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
             self._tree_take.notes.append(
@@ -248,7 +270,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         super().undo(error)  # if the GPUs don't come back, the lease waits for them
         if isinstance(error, CwError) and not isinstance(error, NcclLostError):
             self._cause = [f"before that: {error.message}", *error.evidence]
-        if self._place.confer is None:
+        if self._context.confer is None:
             self._conclude()
 
     def finish_undo(self) -> None:

@@ -1,4 +1,6 @@
-"""One member's part of an operation. The barrier decides when a phase is done; a work does it."""
+"""The interface of one tree's part in a take, restore or migration. The barrier decides when a phase runs; a
+participant runs it.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.transport import Facts
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.coordinator.settings import Settings
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class OperationContext:
-    """What a work needs around it, in a worker and in the command alike."""
+    """What a participant needs from its surroundings, which are an agent's worker or the command itself."""
 
     settings: Settings
     store: JobStore
@@ -33,16 +36,18 @@ class OperationContext:
     progress: Callable[[int, int], None]
     """Receives bytes done and total bytes. May raise to end the phase."""
     op: Operation | None = None
-    """Keeps the logs. A plan has none."""
+    """The operation's record, in whose folder logs are kept. A dry run has none."""
     name: str = ""
     """Name of the work folder; unique on this machine."""
     stage: Callable[[str], None] = lambda _: None
     """Shows the user which stage is starting. Never called in the pause."""
     begun: float = field(default_factory=time.monotonic)
-    confer: Callable[[Facts], Facts] | None = None
-    """One round with all other members; raises if no reply will come. None if there is no agent."""
+    confer: Callable[[QuiesceReport], QuiesceReply] | None = None
+    """Sends a report for a round with all other participants and returns the reply; raises if none will come.
+    None if there is no agent.
+    """
     behind: Callable[[], WriteBehindBackend] | None = None
-    """For a take into the cache: the backend of `repository`."""
+    """For a take into the cache: returns the backend of `repository`, which uploads in the background."""
     source_bytes: Mapping[str, int] | None = None
     """For a restore from caches: what `repository` has read so far, by source."""
 
@@ -57,18 +62,22 @@ class OperationContext:
 
 
 class Participant(ABC):
-    """`do` for each phase in order, then `finish`; or `undo` at any point."""
+    """One tree's part of an operation. Call `run_phase` for each phase in order, then `finish`; or `undo` at
+    any point.
+    """
 
     stopped_since: float | None = None
-    """CLOCK_MONOTONIC since which the tree waits for the others; None while it does not."""
+    """CLOCK_MONOTONIC at which the tree began to wait for the other trees; None while it does not wait."""
     pause_limit = 0.0
-    """Seconds after that at which a worker undoes the work by itself."""
+    """Seconds after `stopped_since` at which a worker undoes the operation by itself."""
     aborted = False
-    """The coordinator has said ABORT, so this member has heard every phase that any other has."""
+    """True once the coordinator has sent ABORT. This participant has then received every phase that any other
+    has.
+    """
 
     @abstractmethod
-    def run_phase(self, phase: Phase) -> Facts:
-        """Do one phase."""
+    def run_phase(self, phase: Phase) -> JsonObject:
+        """Run one phase, and return its result for the coordinator."""
 
     @abstractmethod
     def finish(self, *, durable: bool) -> None:
@@ -79,15 +88,23 @@ class Participant(ABC):
         """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""
 
     def finish_undo(self) -> None:  # noqa: B027
-        """Under an agent: the rest of :meth:`undo`, which waits for other members. It follows this member's
-        vote, or they would not know. Raises if the job was harmed."""
+        """Do the part of :meth:`undo` that waits for other participants. Raises if the job was harmed.
 
-    def receive_input(self, facts: Facts) -> None:  # noqa: B027
-        """Take note of what other members have reported, before the phase that needs it."""
+        A worker calls this after it has sent its vote, since the others would otherwise not know that they
+        must undo too.
+        """
+
+    def receive_input(self, data: Any) -> None:  # noqa: B027
+        """Keep the input that the coordinator has sent for the next phase.
+
+        :param data: parsed JSON. Each kind of participant declares its type.
+        """
 
     def interrupt(self, why: str) -> None:  # noqa: B027
-        """From another thread: no further phase will come, so stop waiting for other nodes."""
+        """Stop waiting for other nodes, because no further phase will come. This is called from another
+        thread.
+        """
 
     def settle(self) -> None:
-        """In a move, after YIELD: wait for the verdict and obey it."""
+        """Wait for the outcome of a prepared migration, and apply it."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""Which refusals of preflight `--force` overrides."""
+"""Decide which of preflight's refusals `--force` overrides."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ _NEVER_FORCED = {
     *("own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"),
     "frozen-cgroup",
 }
-"""Refusals of preflight: such a take would stop this command itself or the machine, run a container's
-programs as root, make a snapshot that can't be restored, or wait for tasks that can't run."""
+"""Finding codes that `--force` does not override. Such a take would stop this command itself or the machine,
+run a container's programs as root, make a snapshot that can't be restored, or wait for tasks that can't run.
+"""
 
 
 class MigrationRefusedError(CwError):
-    """The job can't be moved; it keeps running where it is.
+    """The job can't be migrated; it keeps running where it is.
 
-    Fix: see each finding. What can't move alive may still be stopped with `take --stop` and restored.
+    Fix: see each finding. A job that can't be migrated live may still be stopped with `take --stop`,
+    and restored.
     """
 
     code = "move-refused"
@@ -27,5 +29,5 @@ class MigrationRefusedError(CwError):
 
 
 def remaining_refusals(findings: list[Finding], *, force: bool) -> list[Finding]:
-    """The refusals that `--force` does not override: all without it."""
+    """Return the refusals among `findings`, without those that `force` overrides."""
     return [f for f in refusals(findings) if not force or f.code in _NEVER_FORCED]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,8 +19,16 @@ from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.restore import (
+    FetchInput,
+    RestoreCompleteResult,
+    RestoreGoResult,
+    RestorePagesResult,
+    RestorePlanResult,
+)
 from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
-from cw_snapshot.coordinator.protocol.transport import Facts
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobRecord,
@@ -55,7 +62,7 @@ from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
 _MEMORY_PARTS = 4
-"""Pages that are decoded early may use the available memory divided by this."""
+"""Prefetched pages may use the available memory divided by this."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -79,46 +86,47 @@ class NcclNotRestoredError(CwError):
 
 
 class RestoreParticipant(Participant):
-    """Until COMPLETE, the tree dies with this process."""
+    """Restores one tree. Until COMPLETE, the tree dies with this process."""
 
-    def __init__(self, order: NodeRestoreRequest, place: OperationContext) -> None:
-        self._order = order
-        self._place = place
-        self._store = place.store
-        self._settings = place.settings
-        self._record = order.record
+    def __init__(self, request: NodeRestoreRequest, context: OperationContext) -> None:
+        self._request = request
+        self._context = context
+        self._store = context.store
+        self._settings = context.settings
+        self._record = request.record
         self._node: TreeRestore | None = None
         self._reader: TreeReader | None = None
-        self._head_start: Prefetcher | None = None
+        self._prefetcher: Prefetcher | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
         self._log = Path()
-        self._table = old_addresses.table_name(order.job)
+        self._table = old_addresses.table_name(request.job)
         self._translated = False
-        self._heard: Facts = {}
+        self._lease: FetchInput | None = None
         self._start_findings: list[dict[str, Any]] = []
         self._guarding: LeaseGuardProcess | None = None
         self._before: JobRecord | None = None
         """The record of the incarnation that was here before, once it has been replaced."""
-        self._room = ContainerLimits(order.into.pid) if order.into else None
-        self.pause_limit = place.settings.pause_limit.total_seconds()
+        self._room = ContainerLimits(request.into.pid) if request.into else None
+        self.pause_limit = context.settings.pause_limit.total_seconds()
 
-    def receive_input(self, facts: Facts) -> None:
-        self._heard |= facts
+    def receive_input(self, data: FetchInput) -> None:
+        if "lease" in data:
+            self._lease = data
 
-    def run_phase(self, phase: Phase) -> Facts:
-        if phase not in (Phase.GO, Phase.COMPLETE) and not self._order.plan_only:
-            self._place.stage(phase.value)
-        work: dict[Phase, Callable[[], Facts]] = {
-            Phase.PLAN: self._plan,
+    def run_phase(self, phase: Phase) -> JsonObject:
+        if phase not in (Phase.GO, Phase.COMPLETE) and not self._request.plan_only:
+            self._context.stage(phase.value)
+        handlers: dict[Phase, PhaseHandler] = {
+            **restore_messages.PLAN.run_by(self._plan),
             Phase.FETCH: self._fetch,
             Phase.SKELETON: self._skeleton,
-            Phase.PAGES: self._pages,
-            Phase.GO: self._go,
-            Phase.COMPLETE: self._complete,
+            **restore_messages.PAGES.run_by(self._pages),
+            **restore_messages.GO.run_by(self._go),
+            **restore_messages.COMPLETE.run_by(self._complete),
         }
         try:
-            return work[phase]()
+            return handlers[phase]() or {}
         except (CwError, OSError) as error:
             if self._room and (cause := self._room.failure_cause()):
                 raise cause from error
@@ -129,18 +137,18 @@ class RestoreParticipant(Participant):
         assert self._node is not None and self._reader is not None, "PLAN comes first"
         return self._node, self._reader
 
-    def _plan(self) -> Facts:
-        order, new = self._order, self._order.addresses
-        reader = open_tree(self._place.repository(), order.manifest)
-        if order.plan_only:
+    def _plan(self) -> RestorePlanResult:
+        request, new = self._request, self._request.addresses
+        reader = open_tree(self._context.repository(), request.manifest)
+        if request.plan_only:
             log = Path(self._record.get("log", os.devnull))
-            status = self._store.folder(order.job) / str(order.incarnation) / "status.json"
+            status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
         else:
             recover_dead_operations()
-            wait_for_remaining_processes(self._store, order.job)
-            _, own = self._store.next_incarnation(order.job, order.incarnation)
+            wait_for_remaining_processes(self._store, request.job)
+            _, own = self._store.next_incarnation(request.job, request.incarnation)
             log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
-            log = container_log(own) if order.into else log
+            log = container_log(own) if request.into else log
             self._own = own
         self._log = log
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
@@ -149,31 +157,31 @@ class RestoreParticipant(Participant):
         node = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
-            name=self._place.name,
+            name=self._context.name,
             limits=deadlines.restore_limits(
                 DeadlineInputs(len(reader.metadata["processes"]), 0, connections)
             ),
             log=log,
             status=status,
             log_level=self._settings.criu_log_level,
-            guard_log=self._place.guard_log,
-            until=None if order.into else step_daemon(),
-            into=order.into,
+            guard_log=self._context.guard_log,
+            until=None if request.into else step_daemon(),
+            into=request.into,
             builds=builds_registry(self._settings.state_dir),
             user=self._record.get("user"),
-            trust=order.trust or start_checks.is_trusted_with_root(order, self._settings),
-            number=order.tree,
+            trust=request.trust or start_checks.is_trusted_with_root(request, self._settings),
+            number=request.tree,
             caller=around.pid if around else 0,
             inherited=around.inherited if around else DEFAULT_SETTINGS if caller_context.identity else None,
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader
-        if not order.plan_only and self._settings.threads > 1:
+        if not request.plan_only and self._settings.threads > 1:
             self._start_prefetch(reader)
-        findings, decisions = node.plan(order.files, order.redirect_to)
+        findings, decisions = node.plan(request.files, request.redirect_to)
         volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
         findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
-        self._start_findings = start_checks.of_restore(order, reader.metadata, self._settings, volumes)
+        self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)
         if self._room:
             self._room.check(reader.streams, reader.metadata)
         reader.check()  # before a file of the job is changed
@@ -186,15 +194,15 @@ class RestoreParticipant(Participant):
         }
 
     def _start_prefetch(self, reader: TreeReader) -> None:
-        """Everything before PAGES mostly keeps one core busy; the others can decode meanwhile."""
+        """Start decoding pages in the background. The phases before PAGES mostly keep only one core busy."""
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
-        self._head_start = reader.prefetch(
+        self._prefetcher = reader.prefetch(
             [name for name in reader.streams if name.startswith("pages/")],
             threads=self._settings.threads - 1,
             memory=min(room, self._settings.limit_memory or room),
         )
 
-    def _fetch(self) -> Facts:
+    def _fetch(self) -> None:
         node, reader = self._restoring
         make_private_dir(self._log.parent)
         sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
@@ -208,73 +216,78 @@ class RestoreParticipant(Participant):
             finally:
                 sink.close()
 
-        node.prepare(pour, self._order.snapshot)
+        node.prepare(pour, self._request.snapshot)
         if families:
-            alone = self._head_start.paused() if self._head_start else nullcontext()
+            alone = self._prefetcher.paused() if self._prefetcher else nullcontext()
             with node.family_sinks(families) as sinks, alone:
                 reader.restore_pages(sinks, threads=self._settings.threads)
-        return {}
 
-    def _skeleton(self) -> Facts:
+    def _skeleton(self) -> None:
         node, reader = self._restoring
         node.skeleton()
-        alone = self._place.confer is None
+        alone = self._context.confer is None
         node.reset(
             resets.external_connections([reader.metadata["sockets"]])[0]
             if alone
             else self._record.get("outside", ())
         )
-        if "lease" in self._heard:
+        if self._lease:
             assert node.launched is not None
             self._guarding = LeaseGuardProcess(
-                self._heard, self._store, self._order.tree, node.launched.init, self._log
+                self._lease["lease"],
+                self._lease["node"],
+                self._store,
+                self._request.tree,
+                node.launched.init,
+                self._log,
             )
         self.stopped_since = time.monotonic()
-        return {}
 
-    def _pages(self) -> Facts:
+    def _pages(self) -> RestorePagesResult:
         node, reader = self._restoring
         node.unlock()  # every tree has its sockets
-        poured = 0
+        written = 0
 
         def progress(done: int, total: int) -> None:
-            nonlocal poured
-            poured = total
-            self._place.progress(done, total)
+            nonlocal written
+            written = total
+            self._context.progress(done, total)
 
         reader.restore_pages(
-            node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._head_start
+            node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._prefetcher
         )
         node.fill()
         if self._guarding:
             self._guarding.confirm()
-        self.stopped_since = time.monotonic()  # time spent pouring does not count
-        sources = self._place.source_bytes
-        return {"poured_bytes": poured, **({"source_bytes": dict(sources)} if sources else {})}
+        self.stopped_since = time.monotonic()  # time spent writing pages does not count
+        result: RestorePagesResult = {"poured_bytes": written}
+        if self._context.source_bytes:
+            result["source_bytes"] = dict(self._context.source_bytes)
+        return result
 
-    def _go(self) -> Facts:
+    def _go(self) -> RestoreGoResult:
         node, _ = self._restoring
-        if self._order.addresses is not None:
+        if self._request.addresses is not None:
             self._translated = True
             with self._network():
-                old_addresses.install(self._table, self._order.addresses.former)
+                old_addresses.install(self._table, self._request.addresses.former)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": node.go(), "log_begin": log_begin}
 
     def _network(self) -> AbstractContextManager[None]:
-        return network_of(self._order.into.pid) if self._order.into else nullcontext()
+        return network_of(self._request.into.pid) if self._request.into else nullcontext()
 
     def _save_record(self) -> None:
         node, reader = self._restoring
         assert node.launched is not None and self._own is not None
         with suppress(JobNotFoundError):
-            self._before = self._store.find(self._order.job).record
+            self._before = self._store.find(self._request.job).record
         first = reader.metadata["processes"][0]
         record = new_record(
-            self._order.job,
-            self._order.incarnation,
+            self._request.job,
+            self._request.incarnation,
             node.launched,
             root=reader.metadata["root"],
             command=self._record.get("command") or first.get("cmdline", []),
@@ -283,18 +296,18 @@ class RestoreParticipant(Participant):
             status=self._own / "status.json",
             user=self._record.get("user", ""),
             labels=self._record.get("labels"),
-            restored_from=self._order.snapshot,
+            restored_from=self._request.snapshot,
             owner=self._record.get("owner", ""),
             start_findings=self._start_findings,
         )
-        if into := self._order.into:
+        if into := self._request.into:
             record = replace(
                 record,
                 standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",
                 former_addresses=self._record["former_addresses"],
                 ends=self._record["ends"],
             )
-        elif self._order.addresses is None:  # in a cluster, the lead's record names the allocation
+        elif self._request.addresses is None:  # in a cluster, the coordinator's record names the allocation
             record = replace(
                 record,
                 labels=with_allocation_labels(record.labels, os.environ),
@@ -303,15 +316,17 @@ class RestoreParticipant(Participant):
         self._store.save(record)
         self._saved = record
 
-    def _complete(self) -> Facts:
-        """Every tree has resumed. From now on this one survives our death."""
+    def _complete(self) -> RestoreCompleteResult:
+        """Detach the tree from this process, now that every tree has resumed. From here on it survives our
+        death.
+        """
         node, record = self._node, self._saved
         assert node is not None and record is not None, "GO comes first"
         node.release()
         if "gpu" in self._restoring[1].metadata:
             self._nccl_up(record)
         # A whole job may end at once; a part of one must not. A container's exit status speaks for itself.
-        is_part = self._order.addresses is not None and self._order.into is None
+        is_part = self._request.addresses is not None and self._request.into is None
         if is_part and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
         try:
@@ -319,14 +334,14 @@ class RestoreParticipant(Participant):
         except OSError as error:  # no reason to kill a job that runs
             node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
         self.stopped_since = None
-        if not (self._record.get("log") or node.uses_log or self._order.into):
+        if not (self._record.get("log") or node.uses_log or self._request.into):
             node.notes.append("the job's output goes where it went before, not to its log")
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:
         with suppress(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
-            if new := self._order.addresses:
+            if new := self._request.addresses:
                 try:
                     ranks.readdress(new.own, new.peers, new.endpoints)
                 except NcclFailedError as error:
@@ -341,15 +356,15 @@ class RestoreParticipant(Participant):
             ]
 
     def finish(self, *, durable: bool) -> None:
-        """After the last phase there is nothing more to do."""
+        """Do nothing: COMPLETE has already cleaned up."""
 
     def undo(self, error: BaseException | None = None) -> None:
         """Kill the half-restored tree."""
         self.stopped_since = None
-        if self._head_start is not None:
-            self._head_start.cancel()
+        if self._prefetcher is not None:
+            self._prefetcher.cancel()
         if self._node is not None:
-            self._place.keep_log(self._node.log, error)
+            self._context.keep_log(self._node.log, error)
             if isinstance(error, CwError):
                 error.evidence += [f"stays so: {note}" for note in self._node.notes]
             self._node.abort()
@@ -359,6 +374,6 @@ class RestoreParticipant(Participant):
         if self._saved is not None and self._before is not None:
             self._store.save(self._before)
         elif self._saved is not None:
-            self._store.forget(self._order.job)
+            self._store.forget(self._request.job)
         if self._own is not None:
             discard_incarnation(self._own)

@@ -51,7 +51,7 @@ class NotEndedError(CwError):
 
 
 def restore_obstacles(findings: Iterable[Finding]) -> list[str]:
-    """The findings of a take for which `--stop` must leave the job alive."""
+    """Return the findings that would make a restore fail, and for which `--stop` must leave the job alive."""
     return [str(finding) for finding in merge_similar(findings) if finding.code == NOT_RESTORABLE]
 
 
@@ -68,8 +68,8 @@ class PauseTooLongError(CwError):
 
 
 class ShadowsDoNotFitError(CwError):
-    """Within --max-pause, too few pages were stored for the rest to fit into the job's limits. The job runs
-    on; no snapshot was made.
+    """The job's limits leave no room for all of its shadows, and within --max-pause too few pages were stored
+    for the rest to fit. The job runs on; no snapshot was made.
 
     Fix: raise `take --max-pause` (setting `max_pause`), or the limit that `take --plan` names.
     """
@@ -79,8 +79,10 @@ class ShadowsDoNotFitError(CwError):
 
 
 def refuse_if_too_long(predicted: Prediction, allowed: timedelta, evidence: Sequence[str] = ()) -> None:
-    """:raises PauseTooLongError: the pause is expected to be longer than the user wants, copies of GPU memory
-    and NCCL's part not counted."""
+    """Check the predicted pause against `--max-pause`. Copies of GPU memory and NCCL's part do not count.
+
+    :raises PauseTooLongError: the pause would be longer.
+    """
     stopped = predicted.pause_seconds - predicted.parts.gpus - predicted.parts.nccl
     if stopped > allowed.total_seconds():
         milliseconds = {"predicted": stopped * 1e3, "allowed": allowed.total_seconds() * 1e3}

@@ -1,4 +1,4 @@
-"""Predict a take from the job's facts, this machine's pace and earlier takes."""
+"""Predict a take's pause and cost from the tree's size, this machine's calibration and earlier takes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _HEADROOM_PARTS = 4
 
 
 class TakePredictor:
-    """Predicts takes of one job; pace and history are looked up once."""
+    """Predicts takes of one job. The calibration and the history are loaded once."""
 
     def __init__(self, job: str, settings: Settings) -> None:
         self._pace = calibration.current_calibration(settings.state_dir)
@@ -31,18 +31,20 @@ class TakePredictor:
         )
 
     def predict(self, facts: TreeSize, spent_seconds: float = 0.0) -> Prediction:
-        """What a take of such a job would cost.
+        """Return what a take of a tree of this size would cost.
 
         :param spent_seconds: time already spent on the take.
         """
         return predict(facts, self._pace, self.rates, spent_seconds)
 
     def after_collapse(self, now: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
-        """What a take would cost if all these were huge pages."""
+        """Return what a take would cost if all these ranges were huge pages."""
         return self.predict(collapsed(now.facts, candidates))
 
     def planned_collapse(self, tree: Tree, now: Prediction) -> CollapseReport:
-        """The most that `--collapse` could gain. The job may forbid huge pages."""
+        """Return the most that `--collapse` could gain. The real gain may be less, since the job may forbid
+        huge pages.
+        """
         candidates = collapse.find(tree)
         return CollapseReport(
             collapse.planned(candidates),
@@ -65,7 +67,7 @@ class TakePredictor:
 
 
 def collapsed(facts: TreeSize, candidates: list[CollapseCandidate]) -> TreeSize:
-    """The facts of a job in which these ranges are huge pages."""
+    """Return the size that a tree would have if these ranges were huge pages."""
     ranges = Counter(c.pid for c in candidates)
     pages: Counter[int] = Counter()
     for candidate in candidates:

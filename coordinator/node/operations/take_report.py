@@ -1,10 +1,12 @@
-"""A take's report: predicted, actual, and both side by side."""
+"""The report of one tree's take: what was predicted, and what was measured."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, cast
 
+from cw_snapshot.coordinator.protocol.messages.records import WriteStatsJson
+from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TreeReportJson
 from cw_snapshot.snapshot.cost.collapse import CollapseResult
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding
@@ -18,7 +20,7 @@ class CollapseReport:
 
     collapse: CollapseResult
     pause_before: float
-    """Predicted, in seconds."""
+    """The predicted pause without the collapse, in seconds."""
     pause_after: float
 
     def to_json(self) -> dict[str, Any]:
@@ -31,12 +33,12 @@ class CollapseReport:
 
 @dataclass(slots=True)
 class TreeTakeReport:
-    """The full account of one tree's take, as far as it got."""
+    """The detailed result of one tree's take, as far as it got."""
 
     job: str
     snapshot: str = ""
     pause_seconds: float | None = None
-    """None with `--stop`: the job did not resume."""
+    """The measured pause; None with `--stop`, because the job did not resume."""
     times: dict[str, float] = field(default_factory=dict)
     predicted: Prediction | None = None
     preflight_seconds: float = 0.0
@@ -47,15 +49,15 @@ class TreeTakeReport:
     without_shadow: list[str] = field(default_factory=list)
     extra_memory_bytes: int = 0
     criu: PluginStats | None = None
-    """How our library answered criu."""
+    """Counters of the library that we preload into criu."""
     stats: WriteStats = field(default_factory=WriteStats)
     store_seconds: float = 0.0
-    """From the end of the pause to the commit."""
+    """Seconds from the end of the pause to the commit."""
     durable_seconds: float = 0.0
     stopped_job: bool = False
 
     def compared(self) -> dict[str, dict[str, float | None]]:
-        """Predicted and actual values side by side. Upper bounds use `at_most`."""
+        """Return predicted and actual values side by side. Upper bounds use `at_most`."""
         p = self.predicted
         if p is None:
             return {}
@@ -75,13 +77,13 @@ class TreeTakeReport:
             "extra_memory_bytes": {"at_most": p.extra_memory_bytes, "actual": self.extra_memory_bytes},
         }
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> TreeReportJson:
         return {
             "job": self.job,
             "snapshot": self.snapshot,
             "pause_seconds": self.pause_seconds,
             "pause_parts_seconds": self.times,
-            "predicted": self.predicted.to_json() if self.predicted else None,
+            "predicted": cast(PredictionJson, self.predicted.to_json()) if self.predicted else None,
             "compared": self.compared(),
             "preflight_seconds": round(self.preflight_seconds, 3),
             "collapse": self.collapsing.to_json() if self.collapsing else None,
@@ -90,7 +92,7 @@ class TreeTakeReport:
             "without_shadow": self.without_shadow,
             "extra_memory_bytes": self.extra_memory_bytes,
             "criu": asdict(self.criu) if self.criu else None,
-            "pages": asdict(self.stats),
+            "pages": cast(WriteStatsJson, asdict(self.stats)),
             "store_seconds": round(self.store_seconds, 3),
             "durable_seconds": round(self.durable_seconds, 3),
             "stopped_job": self.stopped_job,

@@ -1,4 +1,6 @@
-"""Store a node's data in the repository: after the pause, or from within it where shadows don't fit."""
+"""Store one tree's data in the repository: after the pause, or partly within it if the shadows would not fit
+into memory.
+"""
 
 from __future__ import annotations
 
@@ -32,22 +34,24 @@ from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _MEMORY_PARTS = 4
-"""Buffers get 1/N of the available memory ..."""
+"""Buffers get the available memory divided by this."""
 _LEAST_MEMORY = 512 << 20
-"""... but no less than this ..."""
+"""The minimum size of the buffers on a machine."""
 _LEAST_IN_GROUP = 128 << 20
-"""... or, where our own control group is short of memory, than a writer needs."""
+"""The minimum size of the buffers where our own cgroup is short of memory: what one writer needs."""
 
 
 def _budgets() -> dict[str, int]:
-    """Bytes for the buffers of all takes, in each of our memory groups and on the machine."""
+    """Return the bytes that the buffers of all takes may use, for each of our memory cgroups and for the
+    machine.
+    """
     *groups, _ = cgroups.memory_of([os.getpid()])
     in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
     return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
 
 
 def default_memory() -> int:
-    """Buffer size in bytes of a take that runs alone, without `--limit-memory`."""
+    """Return the buffer size in bytes of a take that runs alone, without `--limit-memory`."""
     return min(_budgets().values())
 
 
@@ -66,7 +70,8 @@ def tree_writer(
     progress: Callable[[WriteStats], None],
     owner: str = ROOT,
 ) -> TreeWriter:
-    """A writer for one tree, whose threads take only what the job leaves. It shares memory with all others.
+    """Return a writer for one tree. Its threads use only CPU time that the job leaves, and it shares its
+    memory budget with all other writers.
 
     :param owner: of the job.
     """
@@ -85,8 +90,9 @@ def tree_writer(
 
 
 def store_space_findings(settings: Settings, predicted: Prediction) -> list[Finding]:
-    """A warning when the disk of the repository may be too small for the snapshot. S3 does not report free
-    space."""
+    """Return a warning if the repository's disk may be too small for the snapshot. S3 does not report free
+    space.
+    """
     if settings.repository is None:
         return []
     try:
@@ -103,7 +109,7 @@ def store_space_findings(settings: Settings, predicted: Prediction) -> list[Find
 
 
 class TreeUpload:
-    """Stores everything of one take of a tree. :meth:`close` it in any case.
+    """Stores all data of one tree's take. The caller must call :meth:`close`, also after success.
 
     :param tree: number of the tree among those of the job.
     """
@@ -116,10 +122,10 @@ class TreeUpload:
         """Bytes to store, as far as they are known."""
 
     def store_until_shadows_fit(self, budget: ShadowBudget, deadline: float) -> None:
-        """In the pause: begin with the pages, and return when the job may resume.
+        """Store pages while the job is still paused, until the rest of the shadows fits the budget.
 
         :param deadline: CLOCK_MONOTONIC at which the pause must be over.
-        :raises ShadowsDoNotFitError: it has passed.
+        :raises ShadowsDoNotFitError: the deadline has passed.
         """
         with self._explained(), normal_priority():
             self._add(self._node.page_streams())
@@ -132,7 +138,7 @@ class TreeUpload:
                 time.sleep(deadlines.POLL.total_seconds())
 
     def finish(self) -> ManifestRef:
-        """Store the rest, and the manifest."""
+        """Store the remaining data and then the manifest, and return the manifest's reference."""
         with self._explained():
             self._add(self._node.streams())
             try:
@@ -170,7 +176,7 @@ class TreeUpload:
 
 
 def read_offsets(sizes: Sequence[int], tree: int) -> list[float]:
-    """Where the reading of each stream begins, as a share of it.
+    """Return where the reading of each stream begins, as a fraction of its size.
 
     The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one
     claims, compresses and stores everything. So rank r begins at the r-th of 0, 1/2, 1/4, 3/4, 1/8, …:

@@ -23,6 +23,8 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     unchecked_warnings,
 )
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_record
@@ -203,8 +205,12 @@ class HealthChecker:
 
         def read(client: AgentClient) -> SensorReadings:
             stay = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if client.node in listen else 0
-            question = {"sensors": sensors, "window": rules.window.total_seconds(), "stay": stay}
-            return SensorReadings.model_validate(client.ask("health", question))
+            question: HealthQuestion = {
+                "sensors": sensors,
+                "window": rules.window.total_seconds(),
+                "stay": stay,
+            }
+            return SensorReadings.model_validate(client.ask(topics.HEALTH, question))
 
         self._read_at.update(dict.fromkeys(nodes, time.monotonic()))
         with self._cluster().connect(nodes) as clients:

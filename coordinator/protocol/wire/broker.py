@@ -1,4 +1,4 @@
-"""The chunk broker over the wire: one answer for all nodes of a take."""
+"""Carries chunk claims to the coordinator's broker, so that only one node of a take stores each chunk."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class WireBroker:
         self._gone = False
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
-        """:raises BrokerGoneError: no answer will come."""
+        """Ask the coordinator who stores each of these chunks, and wait for the answer.
+
+        :raises BrokerGoneError: no answer will come.
+        """
         answer: Future[bytes] = Future()
         with self._lock:
             if self._gone:
@@ -67,7 +70,7 @@ class WireBroker:
 
 
 def answer_claim(broker: ChunkBroker, claim: wire.Claim) -> wire.Claims:
-    """The coordinator's side."""
+    """Answer a node's claim from the coordinator's broker."""
     chunks = claim.chunks
     ids = [chunks[at : at + ID_BYTES] for at in range(0, len(chunks), ID_BYTES)]
     return wire.Claims(request=claim.request, answers=bytes(_CODES[c] for c in broker.claim(ids)))

@@ -13,7 +13,7 @@ _STARTING = threading.Lock()
 
 
 def event_loop() -> asyncio.AbstractEventLoop:
-    """This process's loop. It starts on the first call and never stops."""
+    """Return this process's event loop. It starts on the first call and never stops."""
     with _STARTING:  # `cache` alone would let two threads start one each
         return _start()
 
@@ -26,5 +26,7 @@ def _start() -> asyncio.AbstractEventLoop:
 
 
 def wait_for(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run on the loop and return the result, or raise. Never call from the loop's own thread."""
+    """Run a coroutine on the loop, and return its result or raise its error. Never call this from the loop's
+    own thread.
+    """
     return asyncio.run_coroutine_threadsafe(work, event_loop()).result()

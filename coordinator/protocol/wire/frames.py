@@ -14,7 +14,7 @@ MAX_MESSAGE_BYTES = 64 << 20
 
 
 class SerializableMessage(Protocol):
-    """What the generated classes have."""
+    """A protobuf message that can be sent."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802
 
@@ -27,14 +27,19 @@ class ParsableMessage(Protocol):
 
 
 class FramedSocket:
-    """One end of such a socket. Any thread may send; one receives."""
+    """One end of a socket that carries length-prefixed messages. Any thread may send; only one may
+    receive.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._sending = threading.Lock()
 
     def send(self, message: SerializableMessage) -> None:
-        """:raises OSError: the other end is gone."""
+        """Send one message.
+
+        :raises OSError: the other end is gone.
+        """
         data = message.SerializeToString()
         with self._sending:
             self._socket.sendall(_LENGTH.pack(len(data)) + data)

@@ -1,4 +1,4 @@
-"""Orders and votes in the messages of agent.proto."""
+"""Convert node requests and votes to and from the messages of agent.proto."""
 
 from __future__ import annotations
 
@@ -27,81 +27,82 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 
-def to_wire(order: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
-    """The first message to a member, still without epoch, operation and key.
+def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
+    """Encode a request as the first message to a participant. The caller adds the epoch, the operation and
+    the key.
 
     :param gpu: the job uses GPUs.
     """
     begin = wire.Begin(
-        job=order.job,
-        tree=order.tree,
+        job=request.job,
+        tree=request.tree,
         repository=settings.repository or "",
         protocol=service.needed_protocol(gpu=gpu),
     )
-    if isinstance(order, NodeTakeRequest):
-        if order.plan_only:
+    if isinstance(request, NodeTakeRequest):
+        if request.plan_only:
             begin.protocol = service.PLAN_PROTOCOL
-        if order.nccl:
+        if request.nccl:
             begin.protocol = service.NCCL_PROTOCOL
-        begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=order.stop).total_seconds()
+        begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=request.stop).total_seconds()
         begin.take.CopyFrom(
             wire.BeginTake(
-                root=order.root,
-                stop=order.stop,
-                force=order.force,
+                root=request.root,
+                stop=request.stop,
+                force=request.force,
                 compression=settings.compression.value,
                 carry_bytes=settings.carry_size,
-                gpu=order.gpu,
-                shelf=order.shelf,
-                nccl_seconds=order.nccl.total_seconds() if order.nccl else 0,
-                plan_only=order.plan_only,
+                gpu=request.gpu,
+                shelf=request.shelf,
+                nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
+                plan_only=request.plan_only,
             )
         )
         return begin
-    if isinstance(order, NodeMigrationRequest):
+    if isinstance(request, NodeMigrationRequest):
         begin.protocol, begin.pause_limit_seconds = (
             service.MIGRATION_PROTOCOL,
             settings.pause_limit.total_seconds(),
         )
-        begin.move.CopyFrom(_migration_to_wire(order))
+        begin.move.CopyFrom(_migration_to_wire(request))
         return begin
-    assert order.addresses is not None, "trees on agents are placed"
+    assert request.addresses is not None, "trees on agents are placed"
     begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
     begin.restore.CopyFrom(
         wire.BeginRestore(
-            manifest=order.manifest.digest,
-            manifest_size=order.manifest.size,
-            snapshot=order.snapshot,
-            incarnation=order.incarnation,
-            record=json.dumps(order.record),
-            own_addresses=order.addresses.own,
-            peer_addresses=order.addresses.peers,
-            endpoints=order.addresses.endpoints,
-            former_addresses=order.addresses.former,
-            files=order.files.value,
-            redirect_to=str(order.redirect_to or ""),
-            trust=order.trust,
-            plan_only=order.plan_only,
+            manifest=request.manifest.digest,
+            manifest_size=request.manifest.size,
+            snapshot=request.snapshot,
+            incarnation=request.incarnation,
+            record=json.dumps(request.record),
+            own_addresses=request.addresses.own,
+            peer_addresses=request.addresses.peers,
+            endpoints=request.addresses.endpoints,
+            former_addresses=request.addresses.former,
+            files=request.files.value,
+            redirect_to=str(request.redirect_to or ""),
+            trust=request.trust,
+            plan_only=request.plan_only,
         )
     )
-    if order.into:
+    if request.into:
         begin.protocol = service.CONTAINER_PROTOCOL
-        begin.restore.into.CopyFrom(wire.Placeholder(**asdict(order.into)))
+        begin.restore.into.CopyFrom(wire.Placeholder(**asdict(request.into)))
     return begin
 
 
-def _migration_to_wire(order: NodeMigrationRequest) -> wire.BeginMove:
-    new = order.addresses or AddressTables({}, {}, {}, {})
+def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
+    new = request.addresses or AddressTables({}, {}, {}, {})
     return wire.BeginMove(
-        role=order.role,
-        plan_only=order.plan_only,
-        decider=order.decider.node,
-        decider_address=order.decider.address,
-        decider_key=order.decider.key,
-        decides=order.decides,
-        link_host=order.link_host,
-        link_key=order.link_key,
-        trust=order.trust,
+        role=request.role,
+        plan_only=request.plan_only,
+        decider=request.decider.node,
+        decider_address=request.decider.address,
+        decider_key=request.decider.key,
+        decides=request.decides,
+        link_host=request.link_host,
+        link_key=request.link_key,
+        trust=request.trust,
         own_addresses=new.own,
         peer_addresses=new.peers,
         endpoints=new.endpoints,
@@ -115,7 +116,7 @@ def _address_tables(told: wire.BeginRestore | wire.BeginMove) -> AddressTables:
 
 
 def from_wire(begin: wire.Begin) -> NodeRequest:
-    """The order in a first message."""
+    """Decode the request in a stream's first message."""
     if begin.WhichOneof("kind") == "take":
         take = begin.take
         return NodeTakeRequest(
@@ -162,7 +163,10 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
 
 
 def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
-    """:raises ValueError: the vote can't be read."""
+    """Decode a participant's vote, with its result or its error.
+
+    :raises ValueError: the vote can't be read.
+    """
     if vote.yes:
         return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
     error = remote_errors.from_text(vote.json, node)

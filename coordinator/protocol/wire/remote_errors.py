@@ -18,7 +18,7 @@ class RemoteError(CwError):
     def __init__(self, document: dict[str, Any], node: str) -> None:
         super().__init__(told=f"{node}: {document['message']}", evidence=document["evidence"])
         self.plain = str(document["message"])
-        """Without the node."""
+        """The message without the node's name in front."""
         self.fix = document["fix"]
         self.exit_code = ExitCode(document["exit_code"])
         self.code = self._code = str(document["code"])  # released clients read `_code` from a pickle
@@ -35,7 +35,9 @@ class NewerProtocolError(CwError):
 
 
 def error_document(error: BaseException) -> dict[str, Any]:
-    """An error as it is sent to others, and as `--json` prints it."""
+    """Return an error as JSON: the form in which it is sent to other nodes, and in which `--json`
+    prints it.
+    """
     if isinstance(error, OSError):
         error = SystemFailedError(error)
     if not isinstance(error, CwError):
@@ -54,7 +56,10 @@ def to_text(error: BaseException) -> str:
 
 
 def from_text(text: str, node: str) -> CwError:
-    """:param text: from :func:`to_text` on that node."""
+    """Decode an error that another node has sent.
+
+    :param text: from :func:`to_text` on that node.
+    """
     try:
         return RemoteError(json.loads(text), node)
     except (ValueError, KeyError, TypeError):

@@ -14,10 +14,11 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 FOR_USERS = "cw_snapshot.v1.AgentForUsers"
-"""The same methods, for calls on behalf of an ordinary user. An agent that is too old to check owners does
-not know this name, and so does nothing."""
+"""A second service with the same methods, for calls on behalf of an ordinary user. An agent that is too old
+to check owners does not know this name, and so does nothing.
+"""
 WHO = "cw-who"
-"""Key of a call's metadata: for whom the coordinator acts, as JSON."""
+"""The key in a call's metadata whose JSON value says for whom the coordinator acts."""
 SERVICE = "cw_snapshot.v1.Agent"
 PROTOCOL = 6
 """The version of `agent.proto`, whose header says when to raise it."""
@@ -34,8 +35,9 @@ KEEPALIVE = (
     ("grpc.max_receive_message_length", 64 << 20),
     ("grpc.max_send_message_length", 64 << 20),
 )
-"""A peer that vanished silently is noticed within 15 s while nothing is sent; phases have their own, shorter
-deadlines."""
+"""gRPC options that detect a vanished peer within 15 s while nothing is sent. Phases have their own, shorter
+deadlines.
+"""
 
 _UNARY: dict[str, tuple[Any, Any]] = {
     "Describe": (wire.DescribeRequest, wire.NodeFacts),
@@ -58,7 +60,8 @@ CONTAINER_PROTOCOL = 6
 
 
 def needed_protocol(*, gpu: bool) -> int:
-    """The version that a take or restore needs. Older agents still run the operations they know.
+    """Return the protocol version that a take or restore needs. Older agents still run the operations they
+    know.
 
     :param gpu: the job may use GPUs.
     """
@@ -66,12 +69,12 @@ def needed_protocol(*, gpu: bool) -> int:
 
 
 def is_plan(begin: wire.Begin) -> bool:
-    """Whether it only asks what an operation would find or do."""
+    """Return whether a stream's first message asks only for a dry run."""
     return begin.take.plan_only or begin.restore.plan_only or begin.move.plan_only
 
 
 class Servicer(Protocol):
-    """What an agent does."""
+    """The gRPC methods that an agent implements."""
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts: ...
     def start(self, request: wire.StartRequest) -> wire.JobFacts: ...
@@ -92,9 +95,9 @@ MethodWrapper = Callable[[Callable[[Any], Any]], Callable[[Any, grpc.ServicerCon
 
 
 def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) -> grpc.GenericRpcHandler:
-    """The handler of a server.
+    """Return the gRPC handler that routes calls of `service` to `servicer`.
 
-    :param guarded: wraps each unary method: who may call it, and how its errors are reported.
+    :param guarded: wraps each unary method, to check its caller and encode its errors.
     """
     methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         name: grpc.unary_unary_rpc_method_handler(
@@ -117,7 +120,7 @@ def _service() -> str:
 
 
 def call(channel: grpc.aio.Channel, name: str) -> Any:
-    """A method of the service on a channel."""
+    """Return a callable for the unary method `name` on a channel."""
     request, reply = _UNARY[name]
     return channel.unary_unary(
         f"/{_service()}/{name}",
@@ -127,7 +130,7 @@ def call(channel: grpc.aio.Channel, name: str) -> Any:
 
 
 def operate(channel: grpc.aio.Channel) -> Any:
-    """The streaming method of the service on a channel."""
+    """Return a callable for the streaming method `Operate` on a channel."""
     return channel.stream_stream(
         f"/{_service()}/Operate",
         request_serializer=wire.ToNode.SerializeToString,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.protocol.messages.topics import RemoveAnswer, RemoveQuestion
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.decision_log import FOOTPRINT_FILE, PREPARED_FILE
@@ -114,7 +114,7 @@ def _end_of(record: JobRecord) -> float:
     return max(times)
 
 
-def answer(node: str, settings: Settings, question: Mapping[str, Any]) -> dict[str, bool]:
+def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAnswer:
     """Remove a job from this node, for the agent's topic `remove`.
 
     The request has `job`, and `who`, which the agent adds. The response has `removed`.

@@ -10,7 +10,7 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import nft
@@ -81,6 +81,28 @@ class RouteRecord:
             tuple(document["here"]),
             tuple((Flow(*flow), old, new) for flow, old, new in document["fenced"]),
         )
+
+
+class RouteChanges(TypedDict):
+    """How one tree's address translation must change in a migration; it crosses the wire."""
+
+    moves: dict[str, str]
+    """The new address for each address of a source."""
+    here: list[str]
+    """The addresses of the tree's node after the migration."""
+    connections: list[list[Any]]
+    """Of a staying tree: its TCP connections to migrating trees, each a `Flow` as a list."""
+    own: list[list[Any]]
+    """Of a migrating tree: its connections, with their new addresses."""
+    outside: NotRequired[list[list[int]]]
+    """The local and remote port of each connection that leads out of the job, and is to be reset."""
+    aliases: list[list[Any]]
+    """This and `redirects` are those of the job's record after the migration."""
+    redirects: list[list[Any]]
+    retired: list[str]
+    """Former addresses of the job that now belong to a destination, and must no longer be redirected."""
+    former: dict[str, str] | None
+    """The new table of a restored job's former addresses."""
 
 
 def folder_of(init: int) -> Path | None:

@@ -10,20 +10,20 @@ from random import Random
 import pytest
 
 from cw_snapshot.coordinator.diagnostics.link_faults import PathComparison, PathResult
-from cw_snapshot.coordinator.diagnostics.link_rounds import TestedNic, max_rounds, networks_of, rounds
+from cw_snapshot.coordinator.diagnostics.link_rounds import NicUnderTest, max_rounds, networks_of, rounds
 from cw_snapshot.coordinator.diagnostics.link_test import LinkTestTooShortError, missing_nics, round_seconds
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
 
-def rails(nodes: int, prefix: int = 24) -> list[TestedNic]:
+def rails(nodes: int, prefix: int = 24) -> list[NicUnderTest]:
     return [
-        TestedNic(str(n), name, f"10.0.{k}.{n}/{prefix}")
+        NicUnderTest(str(n), name, f"10.0.{k}.{n}/{prefix}")
         for n in range(1, nodes + 1)
         for k, name in enumerate("ab")
     ]
 
 
-def named(nics: list[TestedNic], share: Callable[[str, str], float]) -> list[str]:
+def named(nics: list[NicUnderTest], share: Callable[[str, str], float]) -> list[str]:
     networks, random = networks_of(nics), Random(1)  # noqa: S311
     paths = chain.from_iterable(rounds(networks))
     results = {path: PathResult(1e9 * random.uniform(0.7, 1) * share(*map(str, path))) for path in paths}
@@ -87,7 +87,7 @@ def test_a_nic_that_is_gone() -> None:
 
 
 def test_bridges_inside_the_nodes_are_no_network() -> None:
-    assert not networks_of([TestedNic(node, "br0", "172.18.0.1/16") for node in "12"])
+    assert not networks_of([NicUnderTest(node, "br0", "172.18.0.1/16") for node in "12"])
 
 
 def test_choosing_nics() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cw_snapshot.coordinator.operations.cluster_findings import without_inner_connections
+from cw_snapshot.coordinator.operations.cluster_executor import without_inner_connections
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.network.socket_peers import TcpConnection
 

@@ -82,7 +82,7 @@ def test_all_phases_in_order_and_what_each_node_told() -> None:
     result = conductor.run()
     assert tuple(links.told) == TAKE
     assert barrier.outcome is BarrierOutcome.DONE
-    assert result.facts[Phase.SHADOW] == {"n1": {"by": "n1"}, "n2": {"by": "n2"}}
+    assert result.by_phase[Phase.SHADOW] == {"n1": {"by": "n1"}, "n2": {"by": "n2"}}
     assert list(result.times) == [phase.value for phase in TAKE]
     assert conductor.wait_for_participants(timedelta(seconds=5)) == frozenset()
 

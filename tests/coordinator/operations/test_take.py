@@ -13,7 +13,7 @@ import pytest
 
 from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
-from cw_snapshot.coordinator.operations import local_transport
+from cw_snapshot.coordinator.operations import local_executor
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
@@ -105,7 +105,7 @@ def test_the_last_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     """A signal that comes when cleaning up begins."""
     node = Node(UsageError(what="first"))
     us = procfs.read_stat(os.getpid())
-    monkeypatch.setattr(local_transport, "ignore_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
+    monkeypatch.setattr(local_executor, "ignore_signals", lambda: os.kill(os.getpid(), signal.SIGINT))
     with pytest.raises((TakeAbortedError, InterruptedBySignalError)):
         failing(node, us.pid, us.starttime, tmp_path, monkeypatch)
     assert node.aborted == 1

@@ -9,9 +9,9 @@ from functools import cache
 
 import pytest
 
+from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceStep
 from cw_snapshot.coordinator.protocol.quiesce import (
     QuiesceSearch,
-    QuiesceStep,
     raise_targets,
     unreached_targets,
 )

@@ -1,0 +1,94 @@
+"""The coordinator's side of a migration's two-phase commit: record it, and see that every node applies it.
+
+The commit itself is one durable write on the deciding node, so that it does not depend on this command:
+see `PreparedState.commit` in coordinator/node/migration/commit.py. If this command dies, the next one
+finishes the migration (coordinator/cluster/interrupted_migration.py).
+"""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, settle
+from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome
+from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class MigrationUnfinishedError(CwError):
+    """Job {job} {state}, but {nodes} has not confirmed that its trees run again. The job waits for them.
+
+    Fix: bring back the agent there, or the network to it. The node then finishes the migration by itself;
+    `cw-snapshot settle {job}` also tells it to.
+    """
+
+    code = "move-unfinished"
+    exit_code = ExitCode.HARMED
+
+
+class MigratedTreeLostError(CwError):
+    """Job {job} {state}, but no longer runs on {nodes}.
+
+    Fix: see `cw-snapshot logs {job}`; stop it, and restore its last snapshot.
+    """
+
+    code = "moved-tree-lost"
+    exit_code = ExitCode.HARMED
+
+
+class TwoPhaseCommit:
+    """Keeps the job's record in step with one migration's commit. The caller holds the job's lock."""
+
+    def __init__(self, jobs: ClusterJobStore, cluster: Cluster) -> None:
+        self._jobs, self._cluster = jobs, cluster
+        self._open: OpenMigration | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the nodes were asked to prepare, and some may not have finished their part."""
+        return self._open is not None
+
+    def prepare(self, migration: OpenMigration) -> None:
+        """Record the migration before any node prepares (YIELD), so that a later command can finish it."""
+        self._jobs.save_migration(migration)
+        self._open = migration
+
+    def record_commit(self) -> None:
+        """Put the destinations into the job's record. If the sources ended first, the job would seem dead."""
+        assert self._open is not None, "prepare comes first"
+        self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
+
+    def conclude(self, barrier: Barrier, *, committed: bool) -> SettledMigration | None:
+        """Close the migration's record. If its phases ended early, first send the outcome to every node.
+
+        :param committed: the deciding node has confirmed the commit.
+        :returns: how it was settled; None if all phases were done, or no node was asked to prepare.
+        :raises MigrationUndecidedError: no node that answers knows the outcome.
+        """
+        if self._open is None:
+            return None
+        if barrier.outcome is BarrierOutcome.DONE:
+            self._jobs.close_migration(self._open.job)
+            self._open = None
+            return None
+        known = None
+        if committed:
+            known = MigrationOutcome.WENT
+        elif barrier.outcome is BarrierOutcome.ABORTED:
+            known = MigrationOutcome.ENDED
+        return settle(self._jobs, self._open, self._cluster, known=known)
+
+
+def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
+    """Check that the job's nodes have applied the outcome. Return notes on other nodes that have not.
+
+    :param job: its record after the outcome.
+    :raises MigrationUnfinishedError: a node that the job needs may not know the outcome.
+    :raises MigratedTreeLostError: such a node is dead.
+    """
+    state = "was migrated" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
+    if lost := [node for node in settled.dead if node in job.nodes]:
+        raise MigratedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
+    if needed := [node for node in settled.waiting if node in job.nodes]:
+        raise MigrationUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
+    return [f"{node} may still hold a paused copy; it removes it once it is back" for node in settled.waiting]

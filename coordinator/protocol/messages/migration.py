@@ -1,0 +1,102 @@
+"""The results and inputs of a migration's phases."""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict, final
+
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
+from cw_snapshot.coordinator.protocol.messages.records import (
+    FindingJson,
+    JobRecordJson,
+    LeaseJson,
+    SocketJson,
+)
+from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
+
+
+class PhaseFindings(TypedDict):
+    """Every participant adds this to its result of every phase."""
+
+    findings: list[FindingJson]
+    notes: NotRequired[list[str]]
+
+
+class OutlineJson(TypedDict):
+    """The fields that the coordinator reads of a tree's requirements, which its destination checks."""
+
+    bytes: int
+    sockets: list[SocketJson]
+
+
+class SourcePlanResult(TypedDict):
+    """What the destination must know of a source's tree."""
+
+    outline: OutlineJson
+    record: JobRecordJson
+    lease: NotRequired[LeaseJson | None]
+    port: int
+    """The TCP port on which the source waits to send its pages."""
+    processes: int
+
+
+class SourceDumpResult(DumpedConnections):
+    sockets: list[SocketJson]
+    """The tree's sockets at the dump, with their real remote addresses."""
+
+
+class PauseResult(TypedDict):
+    pause_seconds: float
+
+
+class TreeFigures(TypedDict, total=False):
+    """The measurements of one migrating tree, with the names that they have in the report."""
+
+    processes: int
+    # From the source, after the pre-copy:
+    bytes: int
+    changing_bytes: int
+    link_bytes_per_second: int
+    # From the source, at the end:
+    ahead_bytes: int
+    changed_bytes: int
+    ahead_pause_seconds: float
+    wire_bytes: int
+    # From the destination, at the end:
+    adopted_bytes: int
+    poured_bytes: int
+
+
+class MigrationCompleteResult(TreeFigures, total=False):
+    notes: list[str]
+
+
+@final
+class PreCopyInput(SourcePlanResult):
+    """Sent to a destination with AHEAD: its source's result of PLAN."""
+
+    node: NotRequired[str]
+    """The destination's own name in the cluster."""
+
+
+@final
+class RebuildInput(TypedDict):
+    """Sent to destinations and staying trees with REBUILD."""
+
+    routes: RouteChanges
+    unheld: NotRequired[list[Any]]
+    """Connection ends that the dumps have left out; each is an `InTransitEnd` as a list."""
+
+
+# The first three are the results of sources only.
+PLAN: PhaseKey[SourcePlanResult] = PhaseKey(Phase.PLAN)
+PRE_COPY: PhaseKey[TreeFigures] = PhaseKey(Phase.AHEAD)
+SKELETON: PhaseKey[SourceDumpResult] = PhaseKey(Phase.SKELETON)
+GO: PhaseKey[PauseResult] = PhaseKey(Phase.GO)
+COMPLETE: PhaseKey[MigrationCompleteResult] = PhaseKey(Phase.COMPLETE)
+
+
+def findings_of(phase: Phase) -> PhaseKey[PhaseFindings]:
+    """Return the key for the part that the results of all phases have."""
+    return PhaseKey(phase)

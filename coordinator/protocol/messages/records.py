@@ -1,0 +1,107 @@
+"""Records that several messages contain. Each is the JSON form of a dataclass, which explains its fields."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
+
+from cw_snapshot.storage.catalog.owners import OwnerFields
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.lease_rules import Lease
+
+FindingJson = dict[str, Any]
+"""Written by `Finding.to_json`, and read by `Finding.from_json`."""
+SocketJson = dict[str, Any]
+"""One socket, as snapshot/metadata/describe.py lists it."""
+
+
+class JobFields(OwnerFields, total=False):
+    """What the record of a tree and the record of a job on nodes have in common."""
+
+    id: str
+    incarnation: int
+    command: list[str]
+    started: str
+    labels: dict[str, str]
+    restored_from: str
+    ends: float | None
+    former_addresses: dict[str, str]
+    start_findings: list[FindingJson]
+
+
+class JobRecordJson(JobFields, total=False):
+    """A `JobRecord`: the record of one tree on its node."""
+
+    folder: str
+    log: str
+    status: str
+    init: int
+    init_starttime: int
+    root: int
+    boot: str
+    space: int
+    inside: int
+    standby: str
+
+
+class ClusterJobJson(JobFields, total=False):
+    """A `ClusterJob`: the coordinator's record of a job on nodes."""
+
+    nodes: list[str]
+    stopped: bool
+    redirects: list[list[Any]]
+    aliases: list[list[Any]]
+    lease: float
+    stop_asked: bool
+    leaving: list[str]
+    first_started: str
+
+
+class LeaseJson(TypedDict):
+    """A `Lease`, including its secret key."""
+
+    job: str
+    serial: int
+    incarnation: int
+    started: str
+    trees: int
+    term: float
+    witnesses: dict[str, str]
+    key: str
+    complete: bool
+
+
+def lease_json(lease: Lease) -> LeaseJson:
+    return cast(LeaseJson, asdict(lease))
+
+
+class WriteStatsJson(TypedDict, total=False):
+    """A `WriteStats`: the page counters of one tree, or their sums over a job."""
+
+    seen_bytes: int
+    zero_bytes: int
+    known_bytes: int
+    peer_bytes: int
+    new_bytes: int
+    stored_bytes: int
+    chunks: int
+    new_chunks: int
+
+
+class ProcessIdentity(TypedDict):
+    """Identifies a process even after its pid is reused, or the machine has booted again."""
+
+    pid: int
+    starttime: int
+    boot: str
+    space: NotRequired[int]
+    """The inode of the pid namespace in which `pid` counts."""
+
+
+class ContainerJson(TypedDict):
+    """The fields of a taken tree's `Container` that the coordinator reads."""
+
+    runtime: str
+    image: str
+    image_digest: str
