@@ -25,7 +25,8 @@ from cw_snapshot.errors import ExitCode, UsageError
 _PERIOD = 1.0
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
-"""The options that belong to only one use of the command. `--test` is the former `network test`."""
+"""The options that belong to only one use of the command. `--test` is the former spelling of
+`network test`."""
 
 
 @command(

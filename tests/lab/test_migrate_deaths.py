@@ -57,7 +57,7 @@ class Moves(Faulty):
         print(done.returncode, code, file=sys.stderr)
         assert done.returncode in (0, 3, 4, 10, -9), done.stdout + done.stderr
         if done.returncode == 10:
-            assert "--settle" in done.stdout or victim == "every=criu", done.stdout
+            assert "cw-snapshot settle" in done.stdout or victim == "every=criu", done.stdout
         elif victim not in (*LINKS, "all"):
             self.wait_steps(2)  # with nobody's help
         self.mend(victim)
@@ -134,7 +134,7 @@ def test_a_destination_that_dies_with_its_verdict_costs_nothing(moves, engine, u
     moves.train("n1,n2", run=RANKS)
     done = moves.attempt("destination", "all", "after", "went")
     assert (done.returncode, json.loads(done.stdout)["code"]) == (10, "move-undecided")
-    assert "migrate train --settle --assume-dead n3" in done.stdout
+    assert "settle train --assume-dead n3" in done.stdout
     assert len(stopped(moves.ranks())) == len(moves.ranks()), "neither side runs"
     assert engine.run("take", "train", "--json").json["code"] == "move-undecided"
     node = moves.lab.node("n3")
