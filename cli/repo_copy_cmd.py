@@ -149,7 +149,7 @@ def copy_command(
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)
     warn_if_no_conditional_writes(target)
-    if source.sealer.encrypts and not target.sealer.encrypts:
+    if source.cipher.encrypts and not target.cipher.encrypts:
         note(
             "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
             "`repo init --encrypt` creates an encrypted one"

@@ -35,12 +35,12 @@ class CachePin:
     def ref(self) -> SnapshotRef:
         return SnapshotRef(self.job, self.snapshot)
 
-    def pending_commit(self, sealer: RepositoryCipher) -> Commit:
+    def pending_commit(self, cipher: RepositoryCipher) -> Commit:
         """Decode the snapshot's commit, which may not be in the store yet.
 
         :raises IntegrityError: the commit is damaged, or belongs to another repository.
         """
-        return decode_commit(b64decode(self.small[self.ref.name]), self.ref, sealer)
+        return decode_commit(b64decode(self.small[self.ref.name]), self.ref, cipher)
 
     def to_json(self) -> dict[str, Any]:
         body = asdict(self)

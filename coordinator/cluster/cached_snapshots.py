@@ -99,7 +99,7 @@ class CachedSnapshots:
             assert self._inventory is not None
             if not (DURABLE in one.flags or one.pin.ref in durable or self._inventory.missing(one.pin)):
                 with suppress(IntegrityError):  # of another repository
-                    found.append(one.pin.pending_commit(repository.sealer))
+                    found.append(one.pin.pending_commit(repository.cipher))
         bad = bad_snapshots(repository) if found else ()
         return [pending for pending in found if is_visible(pending) and pending.ref not in bad]
 
@@ -145,7 +145,7 @@ class CachedSnapshots:
 
         def meant(one: PinnedSnapshot) -> bool:
             with suppress(IntegrityError):
-                return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.sealer))
+                return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.cipher))
             return False
 
         self._remove(meant)

@@ -144,7 +144,7 @@ class _SnapshotSearch:
     ) -> None:
         self._url, self._job, self._patience = repository_url(settings), job, patience
         if self._url.startswith("s3://"):
-            import_module("cw_snapshot.storage.backends.s3_open")  # slow, but not the store's fault
+            import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
         self._begun, listing = time.monotonic(), _in_daemon_thread(partial(_list_store, self._url, job))
         self._inventory = inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         self.whole: dict[str, CacheLocations] = {}
@@ -193,7 +193,7 @@ class _SnapshotSearch:
             if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
                 continue
             try:
-                commits[snapshot] = one.pin.pending_commit(self.opened.sealer)
+                commits[snapshot] = one.pin.pending_commit(self.opened.cipher)
             except IntegrityError as error:
                 self.notes.append(f"in the caches: {error.message}")
                 continue

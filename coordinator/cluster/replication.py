@@ -140,7 +140,7 @@ class Replication:
         self._fill(from_store, inventory)
         inventory.having |= {one: [node] for node, share in from_store.items() for one in share.items()}
         self._fill(shares, inventory)
-        sealed = b64encode(encode_commit(pending, self._repository.sealer)).decode()
+        sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
         small = {**self._small, pending.ref.name: sealed}
         pin = CachePin(
             self._job, pending.snapshot, repository_name(self._settings) or "", sizes, small
@@ -188,7 +188,7 @@ class Replication:
         """
         sizes = {}
         for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
-            data = encode_index(packs[at : at + _PACKS_PER_INDEX], self._repository.sealer)
+            data = encode_index(packs[at : at + _PACKS_PER_INDEX], self._repository.cipher)
             name, node = layout.index_name(layout.content_digest(data)), self._nodes[turn % len(self._nodes)]
             put: CachePut = {"step": "put", **self._own_entry, "name": name, "data": b64encode(data).decode()}
             self._ask({node: put})

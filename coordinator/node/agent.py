@@ -63,7 +63,7 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
 """Matches the settings that a worker gets from its agent, wherever the agent has read them from."""
-_S3 = ("cw_snapshot.storage.backends.s3_open",)
+_S3 = ("cw_snapshot.storage.backends.s3",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """The caller of the gRPC call that this thread is answering."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20

@@ -25,7 +25,7 @@ import tenacity
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix, is_name
 from cw_snapshot.storage.backends.layout import PROBES
-from cw_snapshot.storage.backends.s3_address import S3Address
+from cw_snapshot.storage.backends.s3_address import S3Address, parse_s3
 from cw_snapshot.storage.backends.s3_clients import S3Clients
 from cw_snapshot.storage.backends.s3_errors import (
     ABSENT,
@@ -350,3 +350,12 @@ class S3Backend(Backend):
     def _key(self, name: str) -> str:
         check_name(name)
         return self.address.prefix + name
+
+
+def open_s3(url: str) -> S3Backend:
+    """Return the backend for an `s3://` address, without sending a request.
+
+    :raises UnsupportedUrlError: the address is invalid.
+    :raises StoreKeysError: the environment names a profile that does not exist.
+    """
+    return S3Backend(parse_s3(url))

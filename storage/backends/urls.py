@@ -43,7 +43,7 @@ def open_backend(url: str | Path, *, create: bool = False) -> Backend:
             raise UnsupportedUrlError(url=text, what="the folder holds other files")
         return DirectoryBackend(folder, create=create)
     if scheme[1].lower() == "s3":
-        from cw_snapshot.storage.backends.s3_open import open_s3  # boto3 takes long to import
+        from cw_snapshot.storage.backends.s3 import open_s3  # boto3 takes long to import
 
         return open_s3(text)
     raise UnsupportedUrlError(url=text.partition("?")[0], what=f"{scheme[1]}:// is not known")

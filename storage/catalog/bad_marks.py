@@ -53,7 +53,7 @@ def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> Non
         if isinstance(problem, ChunkDamagedError | PackDamagedError)
         and (digest := layout.digest_of(problem.fields["name"])) is not None
     }
-    known = trash.marked_among(trash.read_trash(repository.backend, repository.sealer), damaged)
+    known = trash.marked_among(trash.read_trash(repository.backend, repository.cipher), damaged)
     trash.mark_for_deletion(
-        repository.backend, repository.sealer, trash.SHORTEST_GRACE, sorted(damaged - set(known)), ()
+        repository.backend, repository.cipher, trash.SHORTEST_GRACE, sorted(damaged - set(known)), ()
     )

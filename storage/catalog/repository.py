@@ -74,7 +74,7 @@ class Repository:
         self.config = config
         self.opened_by = opened_by
         """The id of the key that unlocked the repository, or None."""
-        self.sealer = RepositoryCipher(config.repository_id, config.master)
+        self.cipher = RepositoryCipher(config.repository_id, config.master)
         """Encrypts and decrypts the repository's objects; changes nothing if the repository is not
         encrypted.
         """
@@ -201,7 +201,7 @@ class Repository:
 
         Like `commit`, call it last. False if there is a snapshot of that job and id.
         """
-        return self._create(commit.ref.name, encode_commit(commit, self.sealer))
+        return self._create(commit.ref.name, encode_commit(commit, self.cipher))
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
         """List all snapshots, or those of one job, sorted by job and id."""
@@ -260,7 +260,7 @@ class Repository:
             )
         except ObjectMissingError as error:
             raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from error
-        return decode_commit(data, ref, self.sealer)
+        return decode_commit(data, ref, self.cipher)
 
     def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
         """Return the commits of `refs` that still exist, in order, and the errors of damaged ones."""
@@ -352,7 +352,7 @@ class Repository:
         """Read and verify one index object."""
         name = layout.index_name(digest)
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
-        return decode_index(data, name, self.sealer)
+        return decode_index(data, name, self.cipher)
 
     def list_indexes(self) -> Sequence[str]:
         """Return the digests of all index objects."""
@@ -394,7 +394,7 @@ class Repository:
         # In this order: a prune deletes packs before their entry, so one that was marked is either
         # in an entry or not listed any more.
         if trash is None:
-            trash = read_trash(self.backend, self.sealer)
+            trash = read_trash(self.backend, self.cipher)
         # Listed after the indexes were read: a pack is durable before an index names it.
         sizes = self.list_packs()
         marked = marked_among(trash, packs.keys())
@@ -451,7 +451,7 @@ class Repository:
 
         def read(digest: str) -> IndexedPack | IntegrityError:
             try:
-                footer = read_footer(self.backend, pack_name(digest), sizes[digest], self.sealer)
+                footer = read_footer(self.backend, pack_name(digest), sizes[digest], self.cipher)
             except IntegrityError as error:
                 return error
             return IndexedPack(digest, sizes[digest], footer.entries, footer.salt)

@@ -73,7 +73,7 @@ def _write(repository: Repository, digests: list[str], gone: Collection[str]) ->
     def flush() -> None:
         nonlocal written
         if packs:
-            data = encode_index(packs, repository.sealer, unique=True)
+            data = encode_index(packs, repository.cipher, unique=True)
             repository.backend.put(layout.index_name(layout.content_digest(data)), data)
             written += 1
             packs.clear()

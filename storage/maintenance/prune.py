@@ -173,7 +173,7 @@ def scan_repository(
     """
     began = trash.boot_clock()
     now = clock()
-    entries = trash.read_trash(repository.backend, repository.sealer)
+    entries = trash.read_trash(repository.backend, repository.cipher)
     refs = repository.list_snapshots()
     decisions = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
     going = {decision.ref for decision in decisions if not decision.stays}
@@ -415,7 +415,7 @@ class _PruneRun:
             ):
                 self._trash_read_at = trash.boot_clock()
                 known = {entry.name for entry in scan.entries}
-                fresh = trash.read_trash(self._backend, self._repository.sealer, known)
+                fresh = trash.read_trash(self._backend, self._repository.cipher, known)
                 self._result.interrupted = any(entry.damage or entry.packs & holders for entry in fresh)
             return not self._result.interrupted
 
@@ -453,7 +453,7 @@ class _PruneRun:
     def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
         digests = [pack.digest for pack in packs]
         done = trash.mark_for_deletion(
-            self._backend, self._repository.sealer, self._options.grace, digests, manifests
+            self._backend, self._repository.cipher, self._options.grace, digests, manifests
         )
         count, size = _total(packs[:done])
         self._result.marked += count

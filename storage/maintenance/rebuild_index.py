@@ -45,7 +45,7 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     found, problems = repository.read_footers(unindexed)
     index = None
     if found:
-        data = encode_index(found, repository.sealer)
+        data = encode_index(found, repository.cipher)
         index = layout.content_digest(data)
         repository.backend.put(layout.index_name(index), data)
     # The same packs give the same object: a damaged one may just have been replaced by an intact one.

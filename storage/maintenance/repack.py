@@ -66,7 +66,7 @@ def repack(
         monitor,
         backend,
         BufferPool(monitor, lambda: np.empty(capacity, np.uint8), threads + sizes.uploaders),
-        repository.sealer,
+        repository.cipher,
         target=sizes.pack_target,
         max_entries=sizes.pack_entries,
         uploaders=sizes.uploaders,
@@ -75,7 +75,7 @@ def repack(
     problems: list[IntegrityError] = []
 
     def worker() -> Callable[[int], None]:
-        fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.sealer)
+        fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
         compressor = Compressor()
 
         def copy(pack: int) -> None:
@@ -100,6 +100,6 @@ def repack(
         monitor.fail(RuntimeError("the copying is over"), reported=True)  # ends the uploaders if they run
         lanes.join()
     if made:
-        data = encode_index(made, repository.sealer)
+        data = encode_index(made, repository.cipher)
         repository.backend.put(layout.index_name(layout.content_digest(data)), data)
     return RepackResult(frozenset(copied), sum(pack.size for pack in made), tuple(problems))

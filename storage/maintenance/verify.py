@@ -246,7 +246,7 @@ class Verification:
             name = layout.pack_name(index.packs[pack])
             size = index.pack_sizes[pack]
             try:
-                footer = read_footer(repository.backend, name, size, repository.sealer)
+                footer = read_footer(repository.backend, name, size, repository.cipher)
             except IntegrityError as problem:
                 self.report(problem, harms=not isinstance(problem, PackDamagedError))
                 return
@@ -270,7 +270,7 @@ class Verification:
         meter = ProgressCounter(progress, int(table.raw.sum(dtype=np.uint64)))
         monitor = PipelineMonitor()
         backend = self._repository.backend.with_cancellation(monitor.failed)
-        key, cipher = self._repository.config.key, self._repository.sealer
+        key, cipher = self._repository.config.key, self._repository.cipher
 
         def read(task: PackRead) -> None:
             nbytes, lost = 0, True

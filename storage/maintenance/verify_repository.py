@@ -61,7 +61,7 @@ def verify_repository(
     run = Verification(repository, threads, worker_init)
     index = repository.load_index(on_damage=run.report)
     _, problems = Keyring(repository.backend, repository.config.repository_id).list()
-    problems += [entry.damage for entry in read_trash(repository.backend, repository.sealer) if entry.damage]
+    problems += [entry.damage for entry in read_trash(repository.backend, repository.cipher) if entry.damage]
     for problem in problems:
         run.report(problem)
     intact = dict.fromkeys(refs, True)

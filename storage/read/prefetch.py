@@ -60,7 +60,7 @@ class Prefetcher:
     def _worker(self) -> Callable[[PackRead], None]:
         repository = self._repository
         backend = repository.backend.with_cancellation(self._monitor.failed)
-        fetcher = ChunkFetcher(backend, self._index, self._table, repository.config.key, repository.sealer)
+        fetcher = ChunkFetcher(backend, self._index, self._table, repository.config.key, repository.cipher)
 
         def decode(read: PackRead) -> None:
             with self._monitor.changed:

@@ -74,7 +74,7 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
     )
     if len(data) != ref.size:
         raise ManifestDamagedError(name=name, what=f"it has {len(data)} bytes instead of {ref.size}")
-    return decode_manifest(data, name, repository.sealer)
+    return decode_manifest(data, name, repository.cipher)
 
 
 class TreeReader:
@@ -163,7 +163,7 @@ class TreeReader:
         progress: ProgressCallback | None = None,
         worker_init: Callable[[], None] | None = None,
         limits: ReadLimits | None = None,
-        head_start: Prefetcher | None = None,
+        prefetcher: Prefetcher | None = None,
     ) -> None:
         """Write all pages of each stream that is named in `sinks` to its sink.
 
@@ -184,7 +184,7 @@ class TreeReader:
         deliveries = plan_destinations(streams, table, len(self._manifest.chunks))
         zeros = zero_runs(streams)
         tasks: list[_Task] = [zeros[at : at + _ZERO_BATCH] for at in range(0, len(zeros), _ZERO_BATCH)]
-        decoded = head_start.hand_over(table) if head_start else {}
+        decoded = prefetcher.hand_over(table) if prefetcher else {}
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
         tasks += sorted(plan_reads(table, limits or ReadLimits()), key=lambda read: read not in decoded)
         total = sum(int(extents["pages"].sum(dtype=np.uint64)) for extents in streams) * PAGE_SIZE
@@ -199,7 +199,7 @@ class TreeReader:
             )
 
         def worker() -> Callable[[tuple[_Task, Bytes]], None]:
-            fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.sealer)
+            fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
 
             def work(fetched: tuple[_Task, Bytes]) -> None:
                 task, stored = fetched

@@ -165,7 +165,7 @@ class SequentialReader:
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
     def _read(self, table: ChunkTable, read: PackRead) -> dict[int, Bytes]:
-        key, cipher = self._repository.config.key, self._repository.sealer
+        key, cipher = self._repository.config.key, self._repository.cipher
         fetcher = ChunkFetcher(self._backend, self._index, table, key, cipher)
         return {int(table.number[row]): bytes(chunk) for row, chunk in fetcher.chunks(read)}
 

@@ -105,7 +105,7 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     begun = trash.boot_clock()
     now = trash.store_clock(repository.backend)
     soon = now + trash.SHORTEST_GRACE.total_seconds()
-    entries = trash.read_trash(repository.backend, repository.sealer)
+    entries = trash.read_trash(repository.backend, repository.cipher)
     ending = [entry for entry in entries if entry.damage or entry.deletable_at < soon]
     index = repository.load_index(trash=ending)
     for node in nodes:

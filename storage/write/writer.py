@@ -177,12 +177,12 @@ class TreeWriter:
         self._packs: BufferPool[Buffer] = BufferPool(
             monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
         )
-        self._indexes = IndexWriter(self._backend, repository.sealer, least=2 * sizes.pack_target)
+        self._indexes = IndexWriter(self._backend, repository.cipher, least=2 * sizes.pack_target)
         self._lanes = PackUploader(
             monitor,
             self._backend,
             self._packs,
-            repository.sealer,
+            repository.cipher,
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
             uploaders=sizes.uploaders,
@@ -390,7 +390,7 @@ class TreeWriter:
             streams[build.name] = ManifestStream(name=build.name, size=build.size, extents=extents)
             at += len(own)
         manifest = Manifest(metadata=metadata, streams=streams, chunks=chunks)
-        data = encode_manifest(manifest, self._repository.sealer)
+        data = encode_manifest(manifest, self._repository.cipher)
         digest = layout.content_digest(data)
         self._backend.put(layout.manifest_name(digest), data)
         return ManifestRef(digest=digest, size=len(data), index=index)

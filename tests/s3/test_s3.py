@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.backends.s3 import open_s3
 from tests.s3.servers import Server
 from tests.storage.backend_conformance import BackendConformance
 

@@ -22,9 +22,8 @@ import pytest
 from botocore.exceptions import SSLError
 
 from cw_snapshot.storage.backends import s3_clients
-from cw_snapshot.storage.backends.s3 import S3Backend
+from cw_snapshot.storage.backends.s3 import S3Backend, open_s3
 from cw_snapshot.storage.backends.s3_errors import BucketElsewhereError, translate_error
-from cw_snapshot.storage.backends.s3_open import open_s3
 from cw_snapshot.storage.backends.s3_upload import ChecksumUnavailableError, checksum_arguments
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (

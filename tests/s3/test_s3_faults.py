@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.backends.s3 import S3Backend
-from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.backends.s3 import S3Backend, open_s3
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     BucketNotFoundError,

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.storage.backends.s3_open import open_s3
+from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import RepositoryExistsError
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune

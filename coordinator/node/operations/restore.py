@@ -254,7 +254,7 @@ class RestoreParticipant(Participant):
             self._context.progress(done, total)
 
         reader.restore_pages(
-            node.sinks(), threads=self._settings.threads, progress=progress, head_start=self._prefetcher
+            node.sinks(), threads=self._settings.threads, progress=progress, prefetcher=self._prefetcher
         )
         node.fill()
         if self._guarding:

@@ -181,7 +181,7 @@ def test_what_a_newer_version_has_made(repository: Repository, snapshots: list[s
     newer = repository.read_commit(
         SnapshotRef("b", repository.commit(job="b", incarnation=0, nodes=[]).snapshot)
     )
-    document = encode_commit(newer, repository.sealer)
+    document = encode_commit(newer, repository.cipher)
     repository.backend.put(newer.ref.name, bytes(document).replace(b"/commit/1", b"/commit/9"))
     with pytest.raises(UnsupportedFormatError):
         resume(repository, "b", Restorer(), quiet)

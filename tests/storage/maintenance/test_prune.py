@@ -318,7 +318,7 @@ def test_another_prune_that_marks_the_other_copy(
     repository.commit(job="job", incarnation=0, nodes=[NodeManifest("node", ref.digest, ref.size)])
     take(repository, stream)
     clock.sleep(DAY)
-    owner = repository.sealer
+    owner = repository.cipher
     deleted = []
 
     def interfere(verb: str, name: str) -> None:

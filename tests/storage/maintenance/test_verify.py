@@ -134,7 +134,7 @@ def test_damaged_index(repository: Repository, backend: MemoryBackend, made: Com
 
 
 def test_an_index_of_another_repository(repository: Repository, backend: MemoryBackend, made: Commit) -> None:
-    data = encode_index([], Repository.init(MemoryBackend()).sealer)
+    data = encode_index([], Repository.init(MemoryBackend()).cipher)
     backend.put(f"index/{content_digest(data)}", data)
     result = verify(repository, made)
     assert [type(problem) for problem in result.problems] == [ForeignObjectError]
@@ -148,7 +148,7 @@ def test_an_index_that_says_something_else_than_the_packs(
     packs = repository.read_index(made.indexes[0])
     entries = packs[0].entries.copy()
     entries["id"][[0, 1]] = entries["id"][[1, 0]]
-    data = encode_index([replace(packs[0], entries=entries), *packs[1:]], repository.sealer)
+    data = encode_index([replace(packs[0], entries=entries), *packs[1:]], repository.cipher)
     backend.delete(f"index/{made.indexes[0]}")
     backend.put(f"index/{content_digest(data)}", data)
     result = verify(repository, made, share=0.0)

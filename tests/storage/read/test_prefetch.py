@@ -33,12 +33,12 @@ def test_the_pour_reads_only_what_is_left(
     calls: list[tuple[str, str]] = []
     counting = FaultyBackend(backend, before=lambda *call: calls.append(call))
     tree = TreeReader(over(repository, counting), store(repository, STREAMS))
-    head_start = tree.prefetch([early], threads=2, memory=memory)
-    with head_start.paused():
+    prefetcher = tree.prefetch([early], threads=2, memory=memory)
+    with prefetcher.paused():
         sink = PageRecorder()
-    head_start.wait()
+    prefetcher.wait()
     calls.clear()
-    tree.restore_pages({"one": sink}, threads=2, head_start=head_start)
+    tree.restore_pages({"one": sink}, threads=2, prefetcher=prefetcher)
     assert sink.pages == pages_of(STREAMS["one"])
     assert (not calls) == is_complete
 
@@ -47,9 +47,9 @@ def test_the_pour_reports_damage(repository: Repository, monkeypatch: pytest.Mon
     tree = TreeReader(repository, store(repository, STREAMS))
     intact = fetch.chunk_id
     monkeypatch.setattr(fetch, "chunk_id", lambda data, key: intact(data[1:], key))
-    head_start = tree.prefetch(["one"], threads=1, memory=BYTES)
-    head_start.wait()
+    prefetcher = tree.prefetch(["one"], threads=1, memory=BYTES)
+    prefetcher.wait()
     sink = PageRecorder()
     with pytest.raises(ChunkDamagedError):
-        tree.restore_pages({"one": sink}, threads=1, head_start=head_start)
+        tree.restore_pages({"one": sink}, threads=1, prefetcher=prefetcher)
     assert not sink.pages

@@ -248,7 +248,7 @@ def test_a_manifest_that_contradicts_the_packs(repository: Repository, backend: 
         {"mem": ManifestStream("mem", None, extents((0, int(extent["pages"]) + 1, 0)))},
         good._manifest.chunks,
     )
-    data = encode_manifest(bad, repository.sealer)
+    data = encode_manifest(bad, repository.cipher)
     digest = layout.content_digest(data)
     backend.put(layout.manifest_name(digest), data)
     sink = PageRecorder()

@@ -77,7 +77,7 @@ def test_keys_that_may_only_add(repository: Repository, backend: MemoryBackend) 
 
 def test_few_objects_cover_most_of_a_large_take(repository: Repository, backend: MemoryBackend) -> None:
     packs = [indexed_pack([chunk], number) for number, chunk in enumerate(random_ids(3200))]
-    indexes = IndexWriter(backend, repository.sealer, least=2 * packs[0].size)
+    indexes = IndexWriter(backend, repository.cipher, least=2 * packs[0].size)
     for pack in packs:
         indexes.add_pack(pack)
     assert len(repository.list_indexes()) <= 32

@@ -128,7 +128,7 @@ def test_packs_keep_the_order_of_the_addresses(
     sizes = WriterSizes(read_unit=8 * PAGE_SIZE, pack_target=4 * MIB, pack_entries=1024)
     ref = store(repository, {"mem": [(0, data)]}, threads=4, broker=broker, sizes=sizes, memory=16 * MIB)
     name = backend.only("packs/")
-    footer = read_footer(backend, name, len(backend.objects[name]), repository.sealer)
+    footer = read_footer(backend, name, len(backend.objects[name]), repository.cipher)
     order = [entry["id"].tobytes() for entry in footer.entries]
     tree = TreeReader(repository, ref)
     numbers = tree.streams["mem"].extents["chunk"].tolist()
@@ -152,7 +152,7 @@ def test_what_is_read_first_lies_first_in_the_pack(repository: Repository, backe
         tree.add_stream("mem", PieceSource([(0, random_pages(100))]), "lane", begin=0.5)
         ref = tree.finish({})
     name = backend.only("packs/")
-    footer = read_footer(backend, name, len(backend.objects[name]), repository.sealer)
+    footer = read_footer(backend, name, len(backend.objects[name]), repository.cipher)
     order = [entry["id"].tobytes() for entry in footer.entries]
     reader = TreeReader(repository, ref)
     extents = reader.streams["mem"].extents
@@ -171,7 +171,7 @@ def test_lanes_do_not_share_packs(repository: Repository, backend: MemoryBackend
         for name, stream in tree.streams.items()
     }
     for name in backend.names("packs/"):
-        entries = read_footer(backend, name, len(backend.objects[name]), repository.sealer).entries
+        entries = read_footer(backend, name, len(backend.objects[name]), repository.cipher).entries
         ids = {entry["id"].tobytes() for entry in entries}
         assert ids <= of_stream["one"] or ids <= of_stream["two"]
 
