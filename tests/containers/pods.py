@@ -26,7 +26,7 @@ class Pods(Cluster):
         """Restart a node's agent with a folder for standbys, the repository and the cluster."""
         pid = agents.agent_pid(self.lab.folder, node)
         with open(f"/proc/{pid}/cmdline") as file:  # noqa: PTH123
-            options = file.read().partition("\0agent\0")[2].split("\0")[:-1]
+            options = file.read().partition("\0agent\0")[2].rstrip("\0").split("\0")
         os.kill(pid, signal.SIGKILL)
         listeners = [*namespaces.command_prefix(node.namespace), "ss", "-Htuln"]
         eventually("it is gone", lambda: not alive(pid) and not namespaces.run(listeners))

@@ -116,7 +116,10 @@ def enter(pid: int) -> None:
 
 
 def show_as(command: Sequence[str]) -> None:
-    """Overwrite /proc/self/cmdline, by which labs and tests tell agents, spawners and workers apart."""
+    """Overwrite /proc/self/cmdline, by which labs and tests tell agents, spawners and workers apart.
+
+    It keeps its length, so empty words follow the command.
+    """
     start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
     line = b"\0".join(map(os.fsencode, command))[: end - start - 1]
     ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)

@@ -45,5 +45,5 @@ def test_one_machine_needs_no_wire(engine: Engine) -> None:
         imported = subprocess.run(
             command, env=engine.environment, capture_output=True, text=True, check=True
         ).stderr
-        assert "lead.conduct" in imported
+        assert "operations.phase_driver" in imported
         assert "grpc" not in imported and "protocol.wire" not in imported

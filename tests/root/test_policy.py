@@ -26,7 +26,7 @@ from cw_snapshot.cli import main
 from cw_snapshot.coordinator.policy import tasks as work
 die, victim, moment, *words = sys.argv[1:]
 if victim:
-    work.OURS = (sys.executable, die, victim, moment)
+    work.CLI_ARGV = (sys.executable, die, victim, moment)
 main.arguments = lambda: words
 sys.exit(main.run())
 """
