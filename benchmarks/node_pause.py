@@ -99,11 +99,13 @@ def add_rows(report: Report, *, rounds: int, quick: bool) -> None:
     """Rows for two ranks of each size; what a GiB costs, and what is left without any."""
     for pages, suffix in (("small", ""), ("huge", "_thp")):
         medians = {}
-        for gib in SIZES_GIB[:2] if quick else SIZES_GIB:
+        for gib in SIZES_GIB[:1] if quick else SIZES_GIB:
             stalls, parts = one(gib, pages, rounds)
             medians[gib] = median(stalls)
             made_of = ", ".join(f"{part} {median(p[part] for p in parts):.0f}" for part in PARTS)
             report.add(Row(f"nodes_2x{gib:g}GiB{suffix}", medians[gib], "ms", notes=made_of))
+        if quick:  # one size has no slope
+            return
         per_gib = slope(medians)
         constant = medians[min(medians)] - per_gib * min(medians)
         report.add(at_most(f"nodes_per_GiB{suffix}", per_gib, unit="ms/GiB", most=PER_GIB_MS[pages]))

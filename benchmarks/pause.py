@@ -27,10 +27,11 @@ from tests.engine import Engine, eventually, losses
 
 PEER = "criu dump --leave-running to tmpfs"
 SIZES_GIB = (0.25, 1.0, 4.0)
+QUICK_SIZES_GIB = (0.25, 0.5)
 GOAL = {"small": 1 / 30, "huge": 1 / 80}
 PER_GIB_MS = {"small": 15.0, "huge": 3.0}
 THREADS, PROCESSES = (8, 64, 512), (1, 8, 64)
-QUICK_THREADS, QUICK_PROCESSES = (512,), (8,)
+QUICK_THREADS, QUICK_PROCESSES = (64,), (8,)
 SHAPE_MIB = 16
 """Memory of each process where their number, or that of threads, is what is measured."""
 SHAPE_GOAL = {"threads_512": 1.2, "processes_64": 2.0}
@@ -205,8 +206,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, help="for each row (7)")
     options = parser.parse_args()
     report = Report("pause")
-    rounds = options.rounds or (2 if options.quick else 7)
-    sizes = SIZES_GIB[:2] if options.quick else SIZES_GIB
+    rounds = options.rounds or (1 if options.quick else 7)
+    sizes = QUICK_SIZES_GIB if options.quick else SIZES_GIB
     with tempfile.TemporaryDirectory() as folder:
         program = compile_c([Path("benchmarks/jobs/writer.c")], Path(folder) / "writer", "-O2", "-lpthread")
         if options.containers or not options.quick:

@@ -113,7 +113,9 @@ def at_least(name: str, value: float, *, unit: str, least: float, notes: str = "
 def options_of(description: str) -> argparse.ArgumentParser:
     """A parser of the options that every benchmark has."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--quick", action="store_true", help="end within a minute, with fewer rounds")
+    parser.add_argument(
+        "--quick", action="store_true", help="end within two minutes, with fewer rows and rounds"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the rows as JSON")
     return parser
 

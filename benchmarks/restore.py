@@ -136,7 +136,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, help="restores of each job (3)")
     options = parser.parse_args()
     report = Report("restore")
-    for job in (job for job in JOBS if job.name in (options.job or names)):
+    for job in (job for job in JOBS if job.name in (options.job or (names[:1] if options.quick else names))):
         with engine() as e:
             samples = measure(e, options.rounds or (1 if options.quick else 3), job)
         report.samples += samples
