@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
@@ -13,7 +13,9 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     ProcessIdentity,
     WriteStatsJson,
 )
-from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
+
+if TYPE_CHECKING:  # reports import this module, and should not load criu's images
+    from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 
 
 class PredictionJson(TypedDict):
