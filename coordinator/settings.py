@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.input_files import SETTINGS, first_errors
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
 from cw_snapshot.snapshot.libraries.budget import BUDGET
 from cw_snapshot.storage.format.compression import Compression
-from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.runtimes.container import Container

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.shell_completion import CompletionItem
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.cli.base.parameters import Decorator, RenamedOption, SettingOption
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
@@ -28,7 +29,6 @@ from cw_snapshot.coordinator.state_permissions import secure_state_dir
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
 from cw_snapshot.errors.base import EXIT_MEANING
 from cw_snapshot.storage.format.compression import Compression
-from cw_snapshot.storage.given_path import given_path
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from cw_snapshot.storage.given_path import given_path
+from cw_snapshot._system.given_path import given_path
 
 
 class GivenPath(click.Path):

@@ -14,11 +14,11 @@ from enum import Flag, auto
 from pathlib import Path
 from threading import Thread
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.records.index.entries import JobIndex
 from cw_snapshot.coordinator.records.operation_records import is_node_part, operations_by_age, read_record
 from cw_snapshot.coordinator.settings import Settings, load_settings
-from cw_snapshot.storage.given_path import given_path
 
 _TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
@@ -28,7 +29,6 @@ from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.given_path import given_path
 
 SCHEMA = "cw-snapshot/cluster/1"
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.input_files import read_cluster_file
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
@@ -12,7 +13,6 @@ from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesErro
 from cw_snapshot.coordinator.settings import Settings, SettingsError
 from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.given_path import given_path
 
 
 class NodeOutOfServiceError(CwError):

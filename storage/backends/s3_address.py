@@ -22,9 +22,9 @@ from datetime import timedelta
 from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.storage.backends.backend import is_name
 from cw_snapshot.storage.errors import UnsupportedUrlError
-from cw_snapshot.storage.given_path import given_path
 
 CHECKSUMS = ("auto", "crc64nvme", "crc32", "off")
 CLIENTS = ("auto", "boto3", "obstore")

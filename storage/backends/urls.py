@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import UnsupportedUrlError
-from cw_snapshot.storage.given_path import given_path
 
 _ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
 """Name prefixes that a new repository's folder may already contain: those of a new file system or an

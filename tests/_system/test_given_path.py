@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.storage.given_path import given_path
+from cw_snapshot._system.given_path import given_path
 
 ROOT = pwd.getpwnam("root").pw_dir
 
