@@ -21,7 +21,7 @@ from typing import Any
 
 from benchmarks import net_chaos
 from benchmarks.net_faults import Fault, Faults, Kind
-from benchmarks.report import Report, Row, against, arguments, at_least, at_most
+from benchmarks.report import Report, Row, against, arguments, at_least, at_most, need_peers
 from cw_snapshot.lab import labs, namespaces
 from cw_snapshot.lab.topology import LabTopology
 from cw_snapshot.snapshot.network.nccl import plugin_control as net_control
@@ -214,6 +214,7 @@ def failback(bench: Bench, report: Report, rounds: int) -> None:
 
 def main() -> int:
     options = arguments(__doc__ or "")
+    need_peers("iperf3")
     report = Report("net")
     name = f"net{os.getpid()}"
     lab, _ = labs.up(name, 2, NICS)

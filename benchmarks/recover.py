@@ -61,7 +61,7 @@ def main() -> int:
                 "--steps",
                 "1000000",
                 "--width",
-                str(JOBS[0].width),
+                str(JOBS[-1 if options.quick else 0].width),
                 "--times",
             ]
             e.job("ddp", [sys.executable, "-u", TRAIN, *words], "--nodes", "n1,n2", "--nproc-per-node", "1")

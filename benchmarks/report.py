@@ -6,6 +6,8 @@ import argparse
 import json
 import os
 import platform
+import shutil
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -108,6 +110,12 @@ def _cells(row: Row) -> tuple[str, ...]:
 def at_least(name: str, value: float, *, unit: str, least: float, notes: str = "") -> Row:
     """A row with an absolute goal to reach."""
     return Row(name, value, unit, goal=f">= {least:g}", ok=value >= least, notes=notes)
+
+
+def need_peers(*programs: str) -> None:
+    """Exit before any measurement if one of these programs is not installed."""
+    if missing := [name for name in programs if not shutil.which(name)]:
+        sys.exit(f"{', '.join(missing)}: not installed; run scripts/benchmark-peers")
 
 
 def options_of(description: str) -> argparse.ArgumentParser:

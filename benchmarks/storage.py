@@ -22,7 +22,7 @@ import numpy as np
 from benchmarks.backup_tools import THREADS, Borg, Ours, Restic, Spent, Tool, spent
 from benchmarks.memory_images import Images, make_images
 from benchmarks.null_store import NullStore
-from benchmarks.report import Report, Row, against, options_of
+from benchmarks.report import Report, Row, against, need_peers, options_of
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.interfaces import Piece
@@ -243,6 +243,7 @@ def main() -> int:
         "--images", type=Path, metavar="FOLDER", help="keep the images there, and use those that are there"
     )
     options = parser.parse_args()
+    need_peers("restic", "borg", "zstd")
     report = Report("storage")
     rounds = 1 if options.quick else 3
     small, large = QUICK_WIDTHS if options.quick else WIDTHS
