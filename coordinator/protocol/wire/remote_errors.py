@@ -21,7 +21,7 @@ class RemoteError(CwError):
         """The message without the node's name in front."""
         self.fix = document["fix"]
         self.exit_code = ExitCode(document["exit_code"])
-        self.code = self._code = str(document["code"])  # released clients read `_code` from a pickle
+        self.code = str(document["code"])
 
 
 class NewerProtocolError(CwError):
