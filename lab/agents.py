@@ -16,7 +16,9 @@ from cw_snapshot.lab.topology import LabNode, LabTopology
 
 PORT = 7431
 STATES = "node-states"
-"""The folder in which a lab records drained and fenced nodes, as a scheduler would (docs/spares.md)."""
+"""The folder in which a lab records drained and fenced (confirmed dead) nodes, as a scheduler would
+(docs/guides/failures.md).
+"""
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")
 _INHERITED_SETTINGS = (
     "CW_SNAPSHOT_CRIU_BUNDLE",
@@ -24,7 +26,9 @@ _INHERITED_SETTINGS = (
     "CW_SNAPSHOT_LIBNVML",
     "CW_SNAPSHOT_CACHE_SIZE",
 )
-"""Settings that a lab's agents inherit from their caller: which criu and which driver to use."""
+"""The environment variables that a lab's agents inherit from their caller: which criu and GPU driver to use,
+and the size of their caches.
+"""
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 
 
@@ -45,8 +49,8 @@ def node_folder(folder: Path, node: LabNode) -> Path:
 
 
 def killed_mark(folder: Path, node: LabNode) -> Path:
-    """Return the path of the file that exists while a node is powered off, whether or not it is reported as
-    fenced.
+    """Return the path of the file that exists while a lab's node simulates a power loss, whether or not the
+    lab also reports the node as fenced (confirmed dead).
     """
     return folder / f"{node.name}.killed"
 
@@ -56,7 +60,7 @@ def certificates_folder(folder: Path) -> Path:
 
 
 def write_cluster(plan: LabTopology, folder: Path) -> Path:
-    """Write the file that commands use to find the agents."""
+    """Write the lab's cluster file, from which commands learn the addresses of its agents."""
     path = folder / "cluster.json"
     document = {
         "schema": _CLUSTER_SCHEMA,
@@ -71,7 +75,8 @@ def write_cluster(plan: LabTopology, folder: Path) -> Path:
 
 
 def start_missing(plan: LabTopology, folder: Path) -> list[str]:
-    """Start the agent of every node that has power and no agent. Returns their names when all are ready.
+    """Start the agent of every node of the lab that has none running and was not killed. Returns the names of
+    these nodes when all their agents are ready.
 
     :raises AgentNotStartedError: an agent did not become ready.
     """

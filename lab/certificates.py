@@ -14,7 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 COORDINATOR = "cw-snapshot-coordinator"
-"""The common name from which agents accept commands (coordinator/protocol/tls.py; a test compares them)."""
+"""The common name in the coordinator's TLS certificate, from which agents accept commands. It repeats the one
+in coordinator/protocol/tls.py; a test compares them.
+"""
 _VALID = timedelta(days=365)
 _SKEW = timedelta(minutes=5)
 

@@ -19,8 +19,9 @@ FOLDER = Path("/run/netns")
 
 
 inherited: set[int] = set()
-"""Descriptors that every command we run keeps open. A lock in here is held until the last command has exited,
-even if we are killed first."""
+"""The descriptors that every `ip` command we run inherits. A file lock on one of them is thus held until the
+last command has exited, even if we are killed first.
+"""
 
 
 class IpFailedError(CwError):
@@ -108,9 +109,9 @@ def delete(names: Iterable[str]) -> None:
 
 
 def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, str]:
-    """Return the command name of every process in these namespaces, by pid.
+    """Return the command name of every process in these network namespaces, by pid.
 
-    :param unnamed: inodes of further namespaces.
+    :param unnamed: the inodes of further network namespaces, whose names were deleted.
     """
     inodes = set(unnamed)
     for name in filter(exists, names):

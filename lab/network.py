@@ -47,7 +47,9 @@ class LinkState(StrEnum):
     CUT = "cut"
     """The link has no carrier, so the node's kernel knows that it is down."""
     SILENT = "cut silently"
-    """The link has a carrier, but every frame is dropped."""
+    """The link has a carrier, but every Ethernet frame is dropped, so the node's kernel does not notice the
+    fault.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,10 +26,12 @@ MAX_NICS = 16
 MANAGEMENT = "mgmt0"
 """Name of the management NIC in every node. Only isolating or killing the node cuts it."""
 HOST_PORT = "host"
-"""Name, in the switch, of the link to the host."""
+"""The name of the interface that leads to the host, in the namespace that holds the lab's bridges."""
 
 _FIRST_BLOCK, _BLOCKS = 64, 64
-"""Labs take 10.64.0.0/16 to 10.127.0.0/16."""
+"""The first value and the number of values of N in 10.N.0.0/16, a lab's network: 10.64.0.0/16 to
+10.127.0.0/16.
+"""
 _MANAGEMENT_NET = 255
 _HOST_NUMBER = 254
 
@@ -41,7 +43,7 @@ class LabPort:
     nic: str
     bridge: str
     name: str
-    """The port's name in the switch."""
+    """The name of the bridge's end of the veth pair, in the namespace that holds the lab's bridges."""
     ipv4: IPv4Interface
     ipv6: IPv6Interface
 
@@ -66,7 +68,9 @@ class LabNode:
 
 @dataclass(frozen=True, slots=True)
 class LabTopology:
-    """A lab of `nodes` nodes with `nics` NICs each, on the addresses of `block`."""
+    """The names and addresses of a lab of `nodes` nodes with `nics` NICs each. `block` selects its /16
+    network.
+    """
 
     name: str
     nodes: int
@@ -88,8 +92,9 @@ class LabTopology:
 
     @property
     def gateway(self) -> str:
-        """The nodes' default gateway, an unused address. A node without a default route could not even try to
-        reach an address of an earlier allocation."""
+        """The nodes' default gateway, an unused address. Without a default route, a restored job could not
+        even try to reach the addresses that its nodes had before.
+        """
         return str(self._ipv4(0, _HOST_NUMBER).ip)
 
     @property
@@ -105,7 +110,9 @@ class LabTopology:
 
     @property
     def namespaces(self) -> tuple[str, ...]:
-        """The names of all the lab's namespaces, the switch's last."""
+        """The names of all the lab's network namespaces: those of the nodes, then the one that holds the
+        bridges.
+        """
         return (*(node.namespace for node in self.members), self.switch)
 
     def _node(self, number: int) -> LabNode:
@@ -137,7 +144,7 @@ def belongs_to_lab(namespace: str, lab: str) -> bool:
 
 
 def network(block: int) -> IPv4Network:
-    """Return the /16 network of an address block."""
+    """Return the /16 network that a lab with this block number uses."""
     return IPv4Network(f"10.{block}.0.0/16")
 
 

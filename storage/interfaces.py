@@ -32,19 +32,20 @@ class PageSource(Protocol):
         ...
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        """Fill `buffer` (whole pages, within one run) with the bytes at `start`, wholly, or raise.
+        """Fill all of `buffer` with the bytes at address `start`, or raise. The range is whole pages, within
+        one of the ranges that `runs` returned.
 
-        Thread-safe. Called once for each byte, in ascending order, except for one step back: reading may
-        begin in the middle. What `buffer` held before is undefined, so a short read that is not raised
-        becomes wrong memory in a snapshot.
+        Thread-safe. Each byte is read once, in ascending order, but reading may begin in the middle and wrap
+        around. What `buffer` held before is undefined, so a short read that is not raised becomes wrong
+        memory in a snapshot.
         """
         ...
 
     def finish(self) -> None:
-        """Raise if the pages that were read can't be trusted. Called once, after the last `read_into`.
+        """Raise if the pages that were read can't be trusted, for example because their process died
+        meanwhile. Called once, after the last `read_into`.
 
-        For example because the process died while it was read. The stream counts only after this
-        has returned; the source is not used afterwards.
+        The pages enter the manifest only after this has returned; the source is not used afterwards.
         """
         ...
 
@@ -54,17 +55,19 @@ Piece = tuple[int, Bytes]
 
 
 class PageSink(Protocol):
-    """Receives the pages of one stream, for example into the memory of a process that is being restored.
+    """Receives the restored pages of one file or one process's memory, and writes them, for example into the
+    new process.
 
     Both methods are thread-safe and are called out of order, each page at most once. If one
     raises, the restore stops and its caller gets that error.
     """
 
     def write(self, pieces: Sequence[Piece]) -> None:
-        """Write pieces that ascend and do not overlap; there is at least one.
+        """Write `pieces`, each an address and the whole pages that belong there. They ascend and do not
+        overlap, and there is at least one.
 
         They must not be kept after returning. The last page of a file is padded with zeros: a sink for a file
-        truncates it to the stream's size.
+        truncates it to the size that the manifest records.
         """
         ...
 
@@ -79,8 +82,8 @@ class Claim(Enum):
     KNOWN = "known"
     """The repository already holds the chunk."""
     PEER = "peer"
-    """A participant of this operation stores the chunk: another node, or the caller after an
-    earlier claim.
+    """The caller need not store the chunk: another node of this operation was told to store it, or the caller
+    itself was earlier.
     """
     YOURS = "yours"
     """The caller must store the chunk."""

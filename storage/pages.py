@@ -1,4 +1,4 @@
-"""Pages, runs of pages, and how a source is sliced into reads."""
+"""Pages and ranges of pages, and how the ranges to be stored are divided into reads of equal size."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from numpy.typing import NDArray
 from cw_snapshot.errors import InternalError
 
 PAGE_SIZE = 4096
-"""Size of a page in bytes. Every address, extent and chunk length is a multiple of it."""
+"""Size of a page in bytes. Every address and every length of a chunk or a range of pages is a
+multiple of it.
+"""
 
 ADDRESS_LIMIT = 1 << 64
-"""The exclusive upper bound of all addresses."""
+"""The exclusive upper bound of the memory addresses and file offsets of stored pages."""
 
 WORDS_PER_PAGE = PAGE_SIZE // 8
 
@@ -51,7 +53,9 @@ def check_runs(runs: Sequence[Run]) -> None:
 
 
 def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
-    """Split `runs` into the first `at` bytes and the rest. `at` is a multiple of the page size."""
+    """Split `runs`, ranges of pages as (address, bytes), into the first `at` bytes and the rest. `at` is a
+    multiple of the page size.
+    """
     before, after = [], []
     for start, nbytes in runs:
         here = min(max(at, 0), nbytes)
@@ -64,7 +68,9 @@ def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
 
 
 def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
-    """Slice `runs` into groups of `unit` bytes each. The last group may be smaller."""
+    """Slice `runs`, ranges of pages as (address, bytes), into groups of `unit` bytes, each to be read into
+    one buffer. The last group may be smaller.
+    """
     pieces: list[Run] = []
     room = unit
     for begin, nbytes in runs:
@@ -81,7 +87,7 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
 
 
 def page_addresses(pieces: Sequence[Run]) -> NDArray[np.uint64]:
-    """Return the address of every page in `pieces`, in order."""
+    """Return the address of every page in `pieces`, which are ranges as (address, bytes), in order."""
     starts = np.array([start for start, _ in pieces], dtype=np.uint64)
     counts = np.array([nbytes // PAGE_SIZE for _, nbytes in pieces], dtype=np.int64)
     firsts = np.cumsum(counts) - counts

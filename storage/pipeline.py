@@ -32,7 +32,8 @@ class PipelineMonitor:
         self._reported = False
 
     def fail(self, error: BaseException, *, reported: bool = False) -> None:
-        """Stop everything because of `error`, unless something failed before.
+        """Record `error` as the operation's failure, which stops all its threads. An earlier failure is not
+        replaced.
 
         :param reported: the caller is about to raise `error` to the operation's caller itself.
         """
@@ -46,7 +47,9 @@ class PipelineMonitor:
         return self.failure is not None
 
     def check(self) -> None:
-        """Raise the failure, if any: the error itself the first time, then a `StoppedError` caused by it."""
+        """If a thread of the operation has failed, raise: its error the first time, and after that a
+        `StoppedError` caused by it.
+        """
         with self.changed:
             failure, was_reported = self.failure, self._reported
             self._reported = True
@@ -71,7 +74,7 @@ class PipelineMonitor:
             raise
 
     def wait(self, ready: Callable[[], bool]) -> None:
-        """Wait until `ready()`. The caller holds `changed`.
+        """Wait until `ready()` is true. The caller holds the condition variable `changed`.
 
         :raises StoppedError: the operation failed.
         """
@@ -125,12 +128,14 @@ class BufferPool(Generic[T]):
 
     @property
     def available(self) -> bool:
-        """Whether `take` would return without waiting. The caller must hold the monitor's lock."""
+        """Whether `take` would get a buffer without waiting. The caller must hold the lock
+        `PipelineMonitor.changed`.
+        """
         return bool(self._free) or self._made < self._limit
 
     @property
     def taken(self) -> int:
-        """The number of buffers in use. The caller must hold the monitor's lock."""
+        """The number of buffers in use. The caller must hold the lock `PipelineMonitor.changed`."""
         return self._made - len(self._free)
 
     def take(self) -> T:
@@ -152,7 +157,9 @@ class BufferPool(Generic[T]):
         return max(self._limit, self._made)
 
     def resize(self, limit: int) -> None:
-        """Change the limit. Buffers beyond it are dropped as soon as they are free."""
+        """Change how many buffers the pool may have. Buffers beyond that are dropped as soon as they are
+        free.
+        """
         with self._monitor.changed:
             self._limit = limit
             while self._free and self._made > limit:

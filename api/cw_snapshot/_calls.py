@@ -138,7 +138,9 @@ def _row(kind: type[_Row], document: Mapping[str, Any], time: str) -> _Row:
 
 
 def _environment(settings: Options) -> dict[str, str]:
-    """Return the child's environment with the settings in it. Any user could read them on a command line."""
+    """Return the environment for the child process that runs a command, with the call's settings as
+    CW_SNAPSHOT_* variables. On a command line, any user could read them.
+    """
     found = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # see cli/entry.py
     for name, value in settings.items():
         if name not in Options.__annotations__:
@@ -153,7 +155,9 @@ def _environment(settings: Options) -> dict[str, str]:
 
 
 def _memory_file() -> BinaryIO:
-    """Create an anonymous file for the child's output. Unlike a pipe, it never blocks the child."""
+    """Create an anonymous file for the output of the child process that runs a command. Unlike a pipe, it
+    never blocks the child.
+    """
     return os.fdopen(os.memfd_create("cw-snapshot"), "w+b")
 
 

@@ -1,4 +1,6 @@
-"""Runs one command for `_calls.py`, and writes its result or its error to stdout as a pickle."""
+"""The child process of a call of the Python API (`_calls.py`): it runs one command, and writes the result or
+the error to stdout as a pickle.
+"""
 
 from __future__ import annotations
 

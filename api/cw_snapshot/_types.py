@@ -1,4 +1,6 @@
-"""The settings that calls accept, and the rows of `list` and `ps`."""
+"""The types of the Python API: the settings that its calls accept, and the snapshots and jobs that
+it lists.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ class Options(TypedDict, total=False):
     carry_size: int | str
     threads: int
     limit_memory: int | str
-    """The memory for buffers: bytes, or a size such as `2G`."""
+    """The most memory that an operation may use for its buffers: bytes, or a size such as `2G`."""
     compression: Literal["fast", "auto", "small"]
     trust: bool
 
@@ -62,5 +64,5 @@ class Job:
     nodes: list[str] = field(default_factory=list)
     """The nodes that the job runs on; empty for a job on this machine."""
     exit_code: int | None = None
-    """The job's exit code. Like `signal`, it is known only for a job that has ended on this machine."""
+    """The job's exit code. It is known only for a job that has ended on this machine."""
     signal: int = 0

@@ -73,7 +73,9 @@ class StoredObject:
 
 
 class Backend(ABC):
-    """A store of named objects. The module's docstring states what every method guarantees."""
+    """A store of named objects: a directory or an S3 bucket. Every write is atomic and durable, and every
+    method is thread-safe. The module's docstring has the whole contract.
+    """
 
     @property
     @abstractmethod
@@ -129,8 +131,8 @@ class Backend(ABC):
         return self
 
     def replicas(self, name: str) -> Iterator[Backend]:
-        """Yield one backend for each copy of the object, if the store keeps several. A reader that finds
-        damage tries these.
+        """Yield one backend for each copy of the object `name`, if the store keeps several. A reader that
+        finds the object damaged tries these.
         """
         return iter(())
 

@@ -44,8 +44,8 @@ _FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
 _NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
-"""Errors that may mean "no hard links here". link(2) documents EPERM, but FUSE servers may return anything.
-After a real fault, the fallback rename fails too.
+"""The errnos of link(2) that may mean that the file system has no hard links, so that we rename instead. The
+man page documents EPERM, but FUSE servers may return anything. After a real fault, the rename fails too.
 """
 
 

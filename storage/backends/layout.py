@@ -17,15 +17,17 @@ MANIFESTS = "manifests/"
 SNAPSHOTS = "snapshots/"
 KEYS = "keys/"
 SPARE = "spare/"
-"""Prefix of backup copies of the config and the keys, without which nothing can be read. A user restores them
-by hand.
+"""Name prefix of the backup copies of the repository's config and encryption keys, without which nothing can
+be read. A user restores them by hand.
 """
 PINS = "pins/"
 TRASH = "trash/"
 PROBES = "probes/"
 """Prefix of short-lived objects that test the store's capabilities."""
 BAD = "bad/"
-"""Prefix of the marks for snapshots that could not be restored, or were found damaged."""
+"""Name prefix of the empty objects that mark a snapshot as bad: it could not be restored, or was found
+damaged.
+"""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 

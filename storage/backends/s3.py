@@ -54,12 +54,14 @@ if TYPE_CHECKING:
 _FIRST_CONTACT_TIMEOUT = timedelta(seconds=10)
 """How long to retry a store that has never answered."""
 _SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
-"""Seconds between two tries: a store that comes back is noticed after the longest one."""
+"""The bounds of the wait between two tries of a request, in seconds. So a store that comes back is noticed
+within the longest wait.
+"""
 _CANCEL_POLL = timedelta(seconds=0.1)
 """How often the wait between retries checks whether the operation was cancelled."""
 _AUTO_CHECKSUMS = ("crc32", "off", "md5")
-"""The checksums that `checksum=auto` tries, in order. Older servers know only MD5, which is slow, and demand
-it with object lock.
+"""The upload checksums that are tried, in order, if the S3 address has `checksum=auto`. Older servers know
+only MD5, which is slow, and demand it with object lock.
 """
 
 T = TypeVar("T")
@@ -67,7 +69,9 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _ServerState:
-    """What we have learned about the server. All views of one backend share it."""
+    """What we have learned about the S3 server. A backend shares it with the copies that `with_cancellation`
+    makes.
+    """
 
     uploader: S3Client
     checksum: str
@@ -77,7 +81,9 @@ class _ServerState:
     writable: bool = False
     """Whether a write has succeeded."""
     versioned: bool | None = None
-    """Whether a delete has left a delete marker; None before the first delete."""
+    """Whether the bucket has versioning, as shown by a delete that left a delete marker; None before the
+    first delete.
+    """
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -313,7 +319,9 @@ class S3Backend(Backend):
             ) from error
 
     def _retry(self, once: Callable[[], T]) -> T:
-        """Call `once` until the store answers or the address's `patience` runs out."""
+        """Call `once`, which sends one request, until the store answers or the time for retries (`patience=`
+        in the S3 address) runs out.
+        """
         begun, tries = time.monotonic(), 0
 
         def tried() -> T:

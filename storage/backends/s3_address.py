@@ -38,7 +38,9 @@ _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,62}", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class S3Address:
-    """A parsed S3 address. The module's docstring describes its options."""
+    """A parsed repository address `s3://bucket/prefix?options`. The module's docstring describes
+    the options.
+    """
 
     bucket: str
     prefix: str = ""
@@ -58,7 +60,7 @@ class S3Address:
 
 
 def parse_s3(url: str) -> S3Address:
-    """Parse an address.
+    """Parse a repository address of the form `s3://bucket/prefix?options`.
 
     :raises UnsupportedUrlError: it is invalid. The message omits possible secrets.
     """

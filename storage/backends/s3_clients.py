@@ -80,7 +80,9 @@ def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:
 
 
 def _skip_headers(_: object, answer: BinaryIO) -> None:
-    """Read the rest of a "100 Continue". botocore's own loop (1.45) spins forever if the connection ends."""
+    """Read and discard the headers of an HTTP "100 Continue" response. This replaces botocore's own loop
+    (1.45), which spins forever if the connection ends.
+    """
     while (line := answer.readline()) != b"\r\n":
         if not line:
             raise ConnectionAbortedError("the answer broke off")

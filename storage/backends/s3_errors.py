@@ -32,7 +32,9 @@ NO_CHECKSUMS = UNSUPPORTED | {
     "XAmzContentSHA256Mismatch", "SignatureDoesNotMatch", "BadDigest", "InvalidDigest", "400", "411",
     "MissingContentMD5", "AccessDenied",
 }  # fmt: skip
-"""Error codes from servers that want another checksum, or whose policy requires a signed body."""
+"""The S3 error codes with which a server refuses an upload because it wants another kind of checksum, or
+because its policy requires a signed body.
+"""
 _KEYS = frozenset(
     {
         "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired",
@@ -56,7 +58,8 @@ _RETRYABLE = frozenset(
         "XAmzContentSHA256Mismatch", "408", "409", "429",
     }
 )  # fmt: skip
-"""Error codes that are retried, as is every status from 500 on. A digest may mismatch after damage in transit
+"""The S3 error codes after which a request is retried, as it is after every HTTP status from 500 on. They
+include a wrong upload checksum, which damage in transit can cause
 (https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html).
 """
 _BROKEN_TLS = re.compile("EOF|BAD_RECORD_MAC|BAD_LENGTH")
@@ -79,7 +82,7 @@ _TRANSPORT = (
 )
 
 CLIENT_ERRORS = (boto.BotoCoreError, boto.ClientError, ResponseParserError, HTTPError)
-"""Every error that the client raises."""
+"""Every exception type that the boto3 client raises."""
 
 
 class BucketElsewhereError(StoreError):

@@ -20,17 +20,21 @@ from cw_snapshot.storage.format.commit import SnapshotRef, check_identity, is_sn
 
 
 def mark_bad(repository: Repository, ref: SnapshotRef) -> None:
-    """Mark a snapshot as bad. Deleting the snapshot removes the mark."""
+    """Mark a snapshot as bad (damaged, or it failed to restore), so that `latest:JOB` skips it. Deleting the
+    snapshot removes the mark.
+    """
     repository.backend.put(layout.mark_name(ref.job, ref.snapshot), b"")
 
 
 def unmark_bad(repository: Repository, ref: SnapshotRef) -> None:
-    """Remove a snapshot's mark."""
+    """Remove the mark that says that a snapshot is damaged or failed to restore."""
     repository.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
 
 def bad_snapshots(repository: Repository, job: str | None = None) -> set[SnapshotRef]:
-    """Return the snapshots that are marked as bad, of all jobs or of one."""
+    """Return the snapshots that are marked as damaged or as having failed to restore, of all jobs
+    or of one.
+    """
     prefix = layout.BAD
     if job is not None:
         check_identity("job id", job)
@@ -42,7 +46,8 @@ def bad_snapshots(repository: Repository, job: str | None = None) -> set[Snapsho
 
 
 def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> None:
-    """Stop takes from relying on the packs that `problems` report as damaged.
+    """Mark the packs that `problems` report as damaged for deletion, so that later takes store their chunks
+    again.
 
     A prune copies their intact chunks. It deletes the packs once no snapshot needs the rest, because the
     snapshot is gone or a later take stored the same chunks again.

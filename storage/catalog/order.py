@@ -15,7 +15,9 @@ from itertools import accumulate, groupby, pairwise
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, snapshot_time
 
 _MAX_CLOCK_SKEW = timedelta(hours=1)
-"""The largest clock skew between healthy machines."""
+"""The largest clock skew between healthy machines. A snapshot dated further in the future has a
+wrong time.
+"""
 _REPORTED_SKEW = timedelta(minutes=1)
 _Key = tuple[int, bool, datetime, str]
 
@@ -70,10 +72,11 @@ def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
 
 
 def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
-    """Return a snapshot that may be newer than the last of `ordered`, or None.
+    """Return a snapshot that may be newer than the last of `ordered` (one job's snapshots, oldest first), or
+    None.
 
-    That is one with a later time which the last take did not see. An older version creates such snapshots,
-    with incarnation 0, for a job that was restarted on another machine.
+    That is one with a later time which the last snapshot's commit does not list as a predecessor. An older
+    cw-snapshot creates such snapshots, with incarnation 0, for a job that was restarted on another machine.
     """
     if not ordered:
         return None

@@ -27,12 +27,18 @@ _Cluster = TypeVar("_Cluster", bound=OwnerFields)
 
 
 class OwnedSummary(TypedDict, Generic[_Local, _Cluster], total=False):
-    """The only part of a commit's summary that the repository reads. The coordinator declares the rest."""
+    """The fields of a commit's summary (the coordinator's JSON about the take) that say who owns the
+    snapshot. The repository reads no others; the coordinator declares the rest.
+    """
 
     owner: str
-    """The owner of a job in containers. Other jobs have their owner in their record."""
+    """The snapshot's owner, if its job runs in containers. For other jobs the owner is in the job's record,
+    which the summary includes.
+    """
     job: _Local | None
-    """The record of a job on one machine; None for a tree that we did not start, and in a cluster."""
+    """A copy of the job's record from the state directory, for a job on one machine. None for a tree that
+    cw-snapshot did not start, and for a job in a cluster.
+    """
     cluster_job: _Cluster
 
 
@@ -41,7 +47,7 @@ def of_uid(uid: int) -> str:
 
 
 def of_account(user: str) -> str | None:
-    """Return the owner for a user name or uid on this machine, or None for an unknown name."""
+    """Return the owner string `uid:N` for a user name or uid on this machine, or None for an unknown name."""
     try:
         return of_uid(int(user) if user.isascii() and user.isdigit() else pwd.getpwnam(user).pw_uid)
     except (KeyError, ValueError):

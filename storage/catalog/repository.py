@@ -61,7 +61,9 @@ _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
 _LISTING_TRIES = 8
 MAX_PREDECESSORS = 256
-"""The most earlier snapshots that a commit lists in `before`."""
+"""The most earlier snapshots of its job that a commit lists. That list orders snapshots without trusting
+clocks.
+"""
 
 OnDamage = Callable[[IntegrityError], None]
 
@@ -82,8 +84,8 @@ class Repository:
         """Called with the error of each damaged object that does not stop the operation."""
         self.deleting: Callable[[SnapshotRef], AbstractContextManager[dict[str, Any]]]
         self.deleting = lambda _: nullcontext({})
-        """A context manager around each deletion of a snapshot, for the audit log. It yields a record whose
-        `outcome` may be set.
+        """A hook for the audit log: called with a snapshot, it returns the context manager in which that
+        snapshot is deleted. That yields the log's record, whose `outcome` the deleter may set.
         """
 
     @classmethod
@@ -190,7 +192,9 @@ class Repository:
         raise InternalError(what="no free snapshot id was found")
 
     def predecessors(self, job: str) -> tuple[str, ...]:
-        """Return the ids of the job's newest snapshots, for `Commit.before` of its next one."""
+        """Return the ids of the job's newest snapshots. Its next commit lists them (`Commit.before`), which
+        orders snapshots without trusting clocks.
+        """
         before = self.list_snapshots(job)
         if len(before) > MAX_PREDECESSORS:
             before = self.history(job)[-MAX_PREDECESSORS:]
@@ -224,8 +228,8 @@ class Repository:
         return _ordered([*known, *damaged])
 
     def history_for(self, token: str) -> list[SnapshotRef]:
-        """Return the history of the job that `latest:JOB[@OWNER]` names. Damaged commits are included, since
-        their owner is unknown.
+        """Return the snapshots of the job that `latest:JOB[@OWNER]` names, in the order of their takes. Those
+        with a damaged commit are included, since their owner is unknown.
 
         :raises SeveralOwnersError: several owners have used the job id, and the token names none.
         """
@@ -349,13 +353,15 @@ class Repository:
     # --- index ------------------------------------------------------------------------------
 
     def read_index(self, digest: str) -> list[IndexedPack]:
-        """Read and verify one index object."""
+        """Read and verify one index object, which lists the chunks of some packs."""
         name = layout.index_name(digest)
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.cipher)
 
     def list_indexes(self) -> Sequence[str]:
-        """Return the digests of all index objects."""
+        """Return the digests (content hashes, used as names) of all index objects, which say in which pack
+        each chunk is.
+        """
         digests = (layout.digest_of(found.name) for found in self.backend.list(layout.INDEXES))
         return [digest for digest in digests if digest is not None]
 
@@ -443,8 +449,8 @@ class Repository:
         return packs
 
     def read_footers(self, sizes: Mapping[str, int]) -> tuple[list[IndexedPack], list[IntegrityError]]:
-        """Read the footers of packs that no index describes. Return their contents, and the errors of
-        unreadable ones.
+        """Read the footers (the lists of chunks at their ends) of packs that no index object describes.
+        Return their contents, and the errors of unreadable ones.
 
         :param sizes: the size in bytes of each pack, by digest.
         """
@@ -462,7 +468,9 @@ class Repository:
         return packs, [found for found in results if isinstance(found, IntegrityError)]
 
     def lost_pack_error(self, digest: str, size: int) -> IntegrityError:
-        """Return the error for a pack that is missing or does not have the indexed `size`."""
+        """Return the error for a pack that is missing, or whose size is not the `size` that the chunk index
+        records.
+        """
         name = layout.pack_name(digest)
         found = self.backend.head(name)
         if found is None:

@@ -25,19 +25,21 @@ class RetentionCandidate:
     """The timezone-aware creation time."""
     pinned: bool = False
     good: bool = True
-    """Whether the snapshot has no bad mark. A bad one counts for no rule, and expires once a newer good one
-    exists.
+    """False if the snapshot is marked as damaged or as having failed to restore. Such a snapshot counts for
+    no retention rule, and expires once a newer good one exists.
     """
     rival: bool = False
-    """Whether the snapshot may be the job's newest although it is not ordered last
-    (`order.possibly_newer`).
+    """Whether the snapshot may be the job's newest although it is not ordered last: its time is later than
+    that of the last one, whose take did not know of it (`order.possibly_newer`).
     """
     owner: str = ""
 
 
 @dataclass(frozen=True)
 class RetentionPolicy:
-    """How many snapshots each rule keeps; 0 turns a rule off. Without any rule, all snapshots are kept."""
+    """How many snapshots each retention rule (such as hourly or daily) keeps; 0 turns a rule off. Without any
+    rule, all snapshots are kept.
+    """
 
     last: int = 0
     hourly: int = 0
@@ -46,7 +48,7 @@ class RetentionPolicy:
     monthly: int = 0
     yearly: int = 0
     within: timedelta | None = None
-    """Keep everything within this time of the job's newest snapshot."""
+    """Keep every snapshot that is at most this much older than the job's newest one."""
     zone: tzinfo = UTC
     """The time zone in which hours, days, weeks (from Monday), months and years begin."""
 
@@ -120,11 +122,15 @@ def _decide_for_job(
 
 
 Period = Callable[[datetime], Hashable] | None
-"""Maps a local time to its period. Only the newest snapshot per period is needed. None: each one counts."""
+"""A function that maps a snapshot's local time to its period, such as its day or week. A retention rule keeps
+only the newest snapshot of each period. None for a rule that counts every snapshot.
+"""
 
 
 def _counting_rules(policy: RetentionPolicy) -> tuple[tuple[str, int, Period], ...]:
-    """Return the name, count and period of each rule that keeps a number of snapshots."""
+    """Return for each retention rule that keeps a number of snapshots: its name, that number, and the
+    function that maps a time to its period, such as its day.
+    """
     return (
         ("last", policy.last, None),
         # When clocks are set back, one hour comes twice.

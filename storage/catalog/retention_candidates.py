@@ -1,4 +1,6 @@
-"""Loading what the retention rules need to know about snapshots: creation times, pins and marks."""
+"""Loading what the retention rules need to know about snapshots: when they were created, and whether they are
+pinned or marked as bad.
+"""
 
 from __future__ import annotations
 

@@ -36,15 +36,19 @@ from cw_snapshot.storage.pages import Bytes
 
 SCHEMA = "cw-snapshot/trash/1"
 MAX_TRASH_SIZE = 32 << 20
-"""Largest trash entry that a reader accepts, in bytes."""
+"""Largest trash entry (a stored list of objects to delete later) that a reader accepts, in bytes."""
 MAX_NAMES = 100_000
-"""The most objects that one entry names. More objects need several entries."""
+"""The most objects that one trash entry (a stored list of objects to delete later) names. More objects need
+several entries.
+"""
 FEW_NAMES = 32
-"""The number of objects in an entry for a nearly full store: it stays below 4 KiB."""
+"""The most objects that a trash entry (a stored list of objects to delete later) names when the store is
+nearly full. The entry then stays below 4 KiB.
+"""
 
 SHORTEST_GRACE = timedelta(hours=1)
-"""Minimum time between marking and deleting, unless nobody else uses the repository. Writers rely on this
-without knowing the grace period of any prune.
+"""The minimum time between marking an object for deletion and deleting it, unless nobody else uses the
+repository. Takes rely on this, since they can't know how long a given prune waits.
 """
 
 
@@ -54,8 +58,9 @@ def boot_clock() -> float:
 
 
 def trusted_seconds() -> float:
-    """Return how long a read of the trash stays valid: three quarters of the shortest grace period. The rest
-    allows for clocks with one-second resolution and for responses in flight.
+    """Return for how long one may rely on a reading of which objects are marked for deletion: three quarters
+    of the shortest time between marking and deleting. The rest allows for clocks with one-second resolution
+    and for responses in flight.
     """
     return SHORTEST_GRACE.total_seconds() * 3 / 4
 
@@ -99,23 +104,28 @@ class TrashEntry:
 
     name: str
     marked: float
-    """When the entry was written, by the store's clock."""
+    """When a prune wrote this list of objects to delete later, by the store's clock."""
     grace: float
-    """Seconds after `marked` during which nothing in the entry is deleted."""
+    """Seconds for which the objects that this entry marks for deletion are still kept, counted from when it
+    was written.
+    """
     packs: frozenset[str] = frozenset()
     manifests: frozenset[str] = frozenset()
-    """The digests of the manifests; `packs` has those of the packs."""
+    """The digests of the manifests that are marked for deletion."""
     damage: IntegrityError | None = None
-    """The error, if the entry is unreadable. Such an entry must be assumed to name every pack."""
+    """The error, if this list of objects to delete can't be read. Every pack must then be assumed to be
+    marked for deletion.
+    """
 
     @property
     def deletable_at(self) -> float:
-        """The earliest time for deletion, by the store's clock."""
+        """The earliest time at which the objects in this entry may be deleted, by the store's clock."""
         return self.marked + self.grace
 
 
 def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str] = ()) -> list[TrashEntry]:
-    """Read all trash entries, except those whose names are in `known`.
+    """Read all trash entries (the lists of objects that prunes have marked for deletion), except those whose
+    names are in `known`.
 
     An unreadable entry is listed with its `damage`. It must not block takes or restores. It deletes nothing,
     because no prune can read it either.
@@ -136,7 +146,9 @@ def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str
 
 
 def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Collection[str]:
-    """Return the digests that `entries` mark for deletion, or all of `packs` if an entry is unreadable."""
+    """Return the digests of the packs that the trash `entries` mark for deletion. If an entry is unreadable,
+    it might name any pack, so return all of `packs`.
+    """
     entries = list(entries)
     if any(entry.damage for entry in entries):
         return packs
@@ -150,11 +162,12 @@ def mark_for_deletion(
     packs: Sequence[str],
     manifests: Sequence[str],
 ) -> int:
-    """Write trash entries that name these packs and then these manifests, and return how many were named.
+    """Mark these packs and then these manifests for deletion by a later prune, by writing lists of them
+    (trash entries) to the store. Return how many objects were marked.
 
-    A nearly full store gets only a few names; deleting those objects makes room for more.
+    If the store is nearly full, only a few are marked; deleting those makes room for more.
 
-    :raises StoreFullError: not even a small entry fits.
+    :raises StoreFullError: not even a short list fits.
     """
     names = [("packs", digest) for digest in packs] + [("manifests", digest) for digest in manifests]
 
@@ -179,7 +192,8 @@ def mark_for_deletion(
 
 
 def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:
-    """Parse the trash entry `name`, which the store lists with the time `modified`.
+    """Parse the trash entry `name`, a list of objects that are marked for deletion. `modified` is its time in
+    the store's listing.
 
     :raises TrashDamagedError: it is not a trash entry, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.

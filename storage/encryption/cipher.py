@@ -32,7 +32,7 @@ _MAGIC = b"CWSNSEAL"
 _VERSION = 1
 _HEADER = struct.Struct("<8sII32s")
 _ZERO_NONCE = bytes(12)
-"""The nonce for a key that encrypts only one message."""
+"""An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 
 _AUTHENTICATION_FAILED = (
     "it was changed, or belongs to another object or repository: the key does not open it"
@@ -79,10 +79,10 @@ class PackCipher:
         return room
 
     def decrypt_all(self, parts: Iterable[tuple[Bytes, int]], room: memoryview) -> dict[int, str]:
-        """Decrypt the parts into `room`, back to back.
+        """Decrypt several chunks of this pack into the buffer `room`, back to back.
 
-        :param parts: each with its offset.
-        :returns: errors by part number.
+        :param parts: each encrypted chunk, with its offset in the pack.
+        :returns: why a chunk failed to decrypt, by its position in `parts`.
         """
         assert self._cipher is not None
         faults = {}

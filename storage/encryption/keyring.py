@@ -36,11 +36,15 @@ class UnlockedKey:
 
     master: bytes = field(repr=False)
     key_id: str | None
-    """None if the caller supplied the master key directly."""
+    """The id of the stored key that the user's passphrase or key file opened; None if the caller supplied the
+    master key directly.
+    """
 
 
 class Keyring:
-    """Lists, unlocks, adds and removes the key objects below `keys/`."""
+    """Lists, unlocks, adds and removes the objects below `keys/`. Each holds the repository's master key,
+    wrapped by one passphrase or key file.
+    """
 
     def __init__(self, backend: Backend, repository_id: str) -> None:
         self._backend = backend

@@ -35,11 +35,12 @@ MAX_LABEL_LENGTH = 200
 
 _PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
 _ZERO_NONCE = bytes(12)
-"""The nonce for a key that encrypts only one message."""
+"""An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 
 _MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
-"""Higher than any of our keys needs. Write access to the store must not be enough to keep readers busy
-forever."""
+"""The highest Argon2 costs that a stored key may ask for; all exceed what our keys use. Otherwise anyone who
+can write to the store could keep readers hashing forever.
+"""
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from cw_snapshot.storage.format.native import LIBRARY, address
 from cw_snapshot.storage.pages import Bytes
 
 Planes = NDArray[np.uint8]
-"""An array with one row for each byte position, and one column for each number."""
+"""A chunk of numbers, split into byte planes: row n of the array holds the n-th byte of every number."""
 
 _SIZES = {width: struct.Struct(f"<{width}I") for width in (2, 4)}
 
@@ -35,7 +35,8 @@ for _split in _SPLIT.values():
 
 
 def split(data: Bytes, width: int, room: NDArray[np.uint8] | None = None) -> Planes:
-    """Split `data`, which consists of whole words of `width` bytes, into byte planes.
+    """Split `data`, which consists of whole numbers of `width` bytes each, into byte planes: plane n holds
+    the n-th byte of every number.
 
     :param room: a buffer at least as large as `data` for the result; allocated if None.
     """
@@ -46,10 +47,11 @@ def split(data: Bytes, width: int, room: NDArray[np.uint8] | None = None) -> Pla
 
 
 def join(lower: Planes, highest: Bytes, target: memoryview) -> memoryview:
-    """Write the stored form of the planes to the beginning of `target`, and return a view of it.
+    """Write a chunk's byte planes (plane n holds the n-th byte of every number) to the beginning of `target`
+    as they are stored: their sizes, then the planes. Return a view of what was written.
 
-    :param lower: all planes but that of the highest bytes.
-    :param highest: that plane, compressed, and shorter by more than the sizes need.
+    :param lower: all planes but that of the highest bytes, uncompressed.
+    :param highest: the plane of the highest bytes, compressed by more bytes than the sizes take.
     """
     sizes = _SIZES[len(lower) + 1]
     sizes.pack_into(target, 0, *map(len, lower), len(highest))

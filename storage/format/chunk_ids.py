@@ -26,7 +26,7 @@ def chunk_id(data: Bytes, key: bytes) -> bytes:
 
 
 def ids_from_bytes(data: Bytes) -> Ids:
-    """View concatenated ids as rows, without a copy."""
+    """View concatenated 32-byte chunk ids as an array with one row for each id, without a copy."""
     return np.frombuffer(data, dtype="<u8").reshape(-1, 4)
 
 

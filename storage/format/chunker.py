@@ -44,8 +44,8 @@ class ChunkerParams:
     maximum: int = 1 << 20
     """Largest chunk size in bytes: whole pages, from `average` to `MAX_CHUNK_SIZE`."""
     seed: int = 0
-    """64 bits that seed every page's hash, so that chunk lengths reveal nothing to somebody without the
-    config.
+    """The 64-bit seed of the page hash that decides where chunks end. It keeps chunk lengths from revealing
+    anything to somebody without the repository's config.
     """
 
     def __post_init__(self) -> None:
@@ -64,24 +64,31 @@ class ChunkBoundaries:
     """
 
     first: NDArray[np.int64]
-    """Index of the extent's first page in the pages given."""
+    """For each chunk or run of zero pages, the index of its first page among the pages given to
+    `find_boundaries`.
+    """
     pages: NDArray[np.int64]
     start: NDArray[np.uint64]
-    """Address of the first page."""
+    """For each chunk or run of zero pages, the address of its first page."""
     zero: NDArray[np.bool_]
-    """True for a run of ZERO pages, False for a chunk."""
+    """For each range of pages that was found: True if it is a run of all-zero pages, False if it is
+    a chunk.
+    """
     open_from: int
-    """Index of the first page that belongs to no extent yet; the number of pages if all do."""
+    """The index of the first page of the last chunk, if that chunk is unfinished and continues in the next
+    read. Otherwise the number of pages.
+    """
 
 
 def find_boundaries(
     pages: NDArray[np.uint64], addresses: NDArray[np.uint64], params: ChunkerParams, *, last: bool
 ) -> ChunkBoundaries:
-    """Divide pages into chunks and runs of zero pages.
+    """Divide pages into chunks and runs of zero pages. The last chunk may stay unfinished.
 
-    :param pages: shape (n, 512), n at least 1. Pages that the previous call left open come first.
+    :param pages: 64-bit words with shape (n, 512), n at least 1. The pages of the previous call's unfinished
+        chunk come first.
     :param addresses: the address of each page, ascending.
-    :param last: no pages follow, so no chunk stays open.
+    :param last: no pages follow, so the last chunk ends here.
     """
     count = len(pages)
     natural, zero = _classify(pages, params)
@@ -126,7 +133,9 @@ def _classify(
 def _split_long(
     first: NDArray[np.int64], length: NDArray[np.int64], zero: NDArray[np.bool_], maximum: int
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Split data segments of more than `maximum` pages, counted from the segment's beginning."""
+    """Split each range of non-zero pages that is longer than `maximum` pages into pieces of that length,
+    counted from its beginning. Return the first page and the length of every resulting range.
+    """
     pieces = np.where(zero, 1, -(-length // maximum))
     if not (pieces > 1).any():
         return first, length

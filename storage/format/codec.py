@@ -27,10 +27,12 @@ else:
     from backports import zstd
 
 _QUICK_LEVEL, _THOROUGH_LEVEL = 1, 6
-"""zstd levels."""
+"""The zstd levels for a whole chunk: normally, and at the highest compression effort."""
 
 _MATCH_ONLY_LEVEL = -5
-"""A zstd level that only finds repeated strings."""
+"""A zstd level that only finds repeated strings, without entropy coding. It tests quickly whether a sample of
+a chunk has any.
+"""
 
 _NO_MATCH_LEVEL = -(1 << 17)
 """The lowest zstd level, which does not search for repeated strings."""
@@ -47,7 +49,9 @@ numbers.
 """
 
 _RATIO_TOLERANCE = 0.02
-"""How much the compression ratio may differ between neighbouring chunks of one tensor."""
+"""How much a chunk's compression ratio may differ from the previous chunk's for it to count as part of the
+same tensor, and so be compressed in the same way.
+"""
 
 _MAX_USEFUL_RATIO = 0.97
 """A chunk is stored compressed only if that shrinks it to this ratio or less."""
@@ -59,9 +63,13 @@ class Codec(IntEnum):
     RAW = 0
     ZSTD = 1
     PLANES_2 = 2
-    """Byte planes of 2 byte words: half precision."""
+    """For half-precision floats: the high and low bytes of the 2-byte numbers are stored apart, and only the
+    high ones are compressed.
+    """
     PLANES_4 = 3
-    """Byte planes of 4 byte words: single precision."""
+    """For single-precision floats: the bytes of the 4-byte numbers are grouped by position, and only the
+    highest ones are compressed.
+    """
 
 
 _WIDTHS = {Codec.PLANES_2: 2, Codec.PLANES_4: 4}
@@ -76,7 +84,9 @@ class Compressor:
         self._exponents = huffman_compressor()
         self._repeats = zstandard.ZstdCompressor(level=_MATCH_ONLY_LEVEL).compress
         self._room = np.empty(0, np.uint8)
-        """Scratch space for planes. Allocating it per chunk would cost more than the split."""
+        """A reused buffer in which a chunk's bytes are grouped by their position in each number. Allocating
+        it per chunk would cost more than the grouping.
+        """
         self._planes = self._room.reshape(1, 0)
         self._before = Codec.RAW, 1.0
         """The previous chunk's codec, and the size of its compressed part as a share of the chunk."""
@@ -101,7 +111,9 @@ class Compressor:
         return codec, packed if codec is Codec.ZSTD else byte_planes.join(self._planes[:-1], packed, data)
 
     def _encode(self, codec: Codec, data: memoryview, effort: CompressionEffort) -> Bytes:
-        """Compress the whole chunk or its highest plane. Returns `data` itself if it stays raw."""
+        """Compress the whole chunk or, with a codec for floats, only the highest byte of each number. Returns
+        `data` itself if the codec is RAW.
+        """
         if codec is Codec.RAW:
             return data
         if codec is Codec.ZSTD:
@@ -154,8 +166,8 @@ def _ratio(compress: Callable[[Bytes], bytes], sample: Bytes) -> float:
 
 
 def huffman_compressor() -> Callable[[Bytes], bytes]:
-    """Return a function that makes zstd frames with Huffman coding only. Searching for matches is wasted on
-    exponents, which repeat only by chance.
+    """Return a function that makes zstd frames with Huffman coding only, for the exponent bytes of floats.
+    Searching them for matches is wasted, since they repeat only by chance.
 
     zstd's lowest levels skip the search, but by default they skip Huffman coding too.
     """
@@ -177,7 +189,7 @@ class FrameBatch:
 
     data: Bytes
     at: NDArray[np.uint32]
-    """The offset of each frame in `data`."""
+    """The offset of each compressed chunk in the buffer `data`."""
     stored: NDArray[np.uint32]
     """The compressed size of each chunk in bytes; `raw` has the uncompressed size."""
     codec: NDArray[np.uint8]
@@ -196,10 +208,11 @@ class Decompressor:
         self._room = np.empty(0, np.uint8)
 
     def decompress(self, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
-        """Write all chunks to `chunks`, back to back. Batching lets other Python threads run meanwhile.
+        """Decompress the chunks in `frames` into the buffer `chunks`, back to back. One C call does them all,
+        so other Python threads can run meanwhile.
 
-        :returns: errors by frame number: an unknown codec, or not exactly one frame of that size. A bad frame
-            never writes outside its chunk.
+        :returns: errors by position in `frames`: an unknown codec, or data that does not decompress to
+            exactly the chunk's size. Bad data never writes outside its own chunk.
         """
         count = len(frames.at)
         ends = frames.at.astype(np.int64) + frames.stored

@@ -77,14 +77,18 @@ class Commit:
     """When the snapshot was committed, in UTC."""
     nodes: tuple[NodeManifest, ...]
     indexes: tuple[str, ...] = ()
-    """Digests of the index objects that were written for this snapshot."""
+    """Digests of the index objects that were written for this snapshot. They say in which pack each new chunk
+    is.
+    """
     name: str | None = None
     """A label the user gave."""
     before: tuple[str, ...] = ()
     """Ids of the job's snapshots that existed at this commit (the newest, if many). They are older, whatever
     the clocks say. Also empty if an older version wrote the commit."""
     summary: Mapping[str, Any] = field(default_factory=dict)
-    """Caller data (timings, sizes); opaque here."""
+    """JSON that the committer records about the take, such as timings and sizes. The commit format does not
+    interpret it.
+    """
 
     @property
     def ref(self) -> SnapshotRef:

@@ -14,7 +14,9 @@ class CompressionEffort(Enum):
     """Compress only data that shrinks a lot. Tensors are stored raw, so a restore only copies them."""
     USUAL = "usual"
     MOST = "most"
-    """Three times as slow as the usual effort. Tensors gain nothing; other data shrinks by a tenth."""
+    """Compress with a higher zstd level, three times as slowly as usual. Tensors gain nothing; other data
+    shrinks by a tenth.
+    """
 
 
 class Compression(StrEnum):

@@ -33,7 +33,7 @@ ID_SIZE = 16
 _KIND = "config"
 
 Unlock = Callable[[str], bytes]
-"""Returns the master key of the repository with this id, or raises."""
+"""A callback that is given the id of an encrypted repository, and returns its master key or raises."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,9 @@ class RepositoryConfig:
     key: bytes = field(repr=False)
     """The 32-byte key of the hash that gives chunks their ids."""
     conditional_writes: bool
-    """Whether the store honours put_if_absent; some servers always report success."""
+    """Whether the store refuses a `put_if_absent` of an object that exists. Some S3 servers ignore the
+    condition, and always report success.
+    """
     master: bytes | None = field(default=None, repr=False)
     """The master key of an encrypted repository, else None. It is never stored in the config object."""
 
@@ -55,7 +57,7 @@ def new_config(
     chunker: ChunkerParams | None = None, *, conditional_writes: bool, encrypt: bool = False
 ) -> RepositoryConfig:
     """Return the config of a new repository, with a random id, random keys and, unless `chunker` is given, a
-    random seed.
+    random seed for the hash that decides where chunks end.
     """
     return RepositoryConfig(
         repository_id=secrets.token_hex(ID_SIZE),

@@ -45,7 +45,9 @@ _ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
 
 _KIND = "index"
 _INTERIM = 0xFFFF_FFFF
-"""The value of a pack's `mark` field if its writer had not finished when it was indexed."""
+"""The value of the `mark` field in an index object's record of a pack, if the take that wrote the pack was
+still running when the record was written.
+"""
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
 
@@ -64,11 +66,13 @@ class IndexedPack:
     salt: bytes
     """The pack's encryption salt; empty if it is not encrypted."""
     interim: bool = False
-    """Whether the pack was indexed before its writer finished. The writer may run for hours more."""
+    """Whether the pack was entered in the chunk index while the take that wrote it was still running. That
+    take may run for hours more before it commits.
+    """
 
 
 def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, unique: bool = False) -> Bytes:
-    """Return the bytes of an index object that lists `packs`.
+    """Return the bytes of an index object, which lists `packs` and the chunks in each.
 
     Without encryption, the same packs in any order give the same bytes.
 
@@ -93,7 +97,8 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
 
 
 def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[IndexedPack]:
-    """Parse the index object `name`. The entries are views of `data`, or of what it was decrypted to.
+    """Parse the index object `name` into its packs. Their lists of chunks are views of `data`, or of what it
+    was decrypted to.
 
     :raises IndexDamagedError: it is not an index, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
@@ -150,7 +155,7 @@ class ChunkLocations:
     offset: NDArray[np.uint32]
     stored: NDArray[np.uint32]
     raw: NDArray[np.uint32]
-    """The uncompressed size of each chunk. Like `offset` and `stored`, it is in bytes."""
+    """The uncompressed size of each chunk, in bytes."""
     codec: NDArray[np.uint8]
 
 
@@ -208,11 +213,13 @@ class ChunkIndex:
 
     @property
     def live_packs(self) -> tuple[str, ...]:
-        """Digests of the packs on which a new snapshot may rely."""
+        """Digests of the packs whose chunks a new snapshot may reuse: those that are neither missing nor
+        marked for deletion.
+        """
         return self.packs[: self._first_not_live]
 
     def __len__(self) -> int:
-        """Number of stored chunks, copies included."""
+        """Return the number of stored chunks. A chunk that is in several packs counts once for each."""
         return len(self._head)
 
     def find(self, ids: Ids) -> NDArray[np.int64]:
@@ -234,7 +241,9 @@ class ChunkIndex:
         return found
 
     def copies(self, chunk: Ids) -> NDArray[np.int64]:
-        """Return the rows of all copies of one chunk: live ones first, then marked ones, then lost ones."""
+        """Return the index's rows for all stored copies of one chunk: first those in ordinary packs, then in
+        packs that are marked for deletion, then in missing packs.
+        """
         (first,) = self.find(chunk)
         last = first + 1
         while last < len(self) and self._head[last] == self._head[first]:
@@ -244,7 +253,9 @@ class ChunkIndex:
         return rows[same]
 
     def contains(self, ids: Ids) -> NDArray[np.bool_]:
-        """Return for each id whether its chunk is in a live pack, so that a new snapshot may rely on it."""
+        """Return for each chunk id whether a new snapshot may reuse the chunk: it is in a pack that is
+        neither missing nor marked for deletion.
+        """
         rows = self.find(ids)
         present = rows >= 0
         if self._first_not_live < len(self.packs):
@@ -266,7 +277,7 @@ class ChunkIndex:
         return np.column_stack([self._head[rows], self._tail[rows]])
 
     def indexed_packs(self, packs: Sequence[int]) -> list[IndexedPack]:
-        """Rebuild the `IndexedPack` of each pack whose position in `self.packs` is given."""
+        """Return the digest, size and list of chunks of each pack whose position in `self.packs` is given."""
         rows = np.flatnonzero(np.isin(self._pack, packs))
         rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
         entries, at = np.zeros(len(rows), ENTRY), self.locations(rows)
@@ -280,12 +291,14 @@ class ChunkIndex:
         ]
 
     def raw_bytes(self, chosen: NDArray[np.bool_]) -> int:
-        """Return the uncompressed size of the chunks whose rows are true in `chosen`."""
+        """Return the total uncompressed size of the chunks flagged in `chosen`, a mask with one flag per
+        chunk of this index.
+        """
         return int(self._raw[chosen].sum(dtype=np.uint64))
 
     def pack_bytes(self, chosen: NDArray[np.bool_] | None = None) -> NDArray[np.int64]:
-        """Return for each pack the stored size of its chunks: of those that are true in `chosen`,
-        or of all.
+        """Return for each pack the stored size of its chunks, in bytes. If `chosen` is given, a mask with one
+        flag per chunk of this index, only the flagged chunks count.
         """
         pack, stored = self._pack, self._stored
         if chosen is not None:
@@ -312,7 +325,8 @@ def _concatenate(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_
 
 
 def _check_collisions(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> None:
-    """Raise `IndexDamagedError` if too many different ids share their first word.
+    """Raise `IndexDamagedError` if more distinct chunk ids share their first 64 bits than real hashes ever
+    would.
 
     Copies of one chunk do not count: hundreds of jobs whose first takes run at once each store their common
     chunks.

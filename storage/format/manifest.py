@@ -1,4 +1,5 @@
-"""The manifest: lists the streams of one tree in a snapshot, and the chunks that each stream consists of.
+"""The manifest: lists the streams (each process's memory, and each file) of one tree in a snapshot, and the
+chunks that each stream consists of.
 
     header   magic, version, size of the payload
     payload  one zstd frame: counts, a JSON header, the chunk ids, the extents
@@ -32,21 +33,25 @@ SCHEMA = "cw-snapshot/manifest/1"
 MAX_MANIFEST_SIZE = 1 << 30
 """Largest manifest object that a reader accepts, in bytes."""
 MAX_PAYLOAD_SIZE = 2 << 30
-"""Largest decompressed payload that a reader accepts, in bytes: some 40 million extents."""
+"""The most bytes that a reader lets a manifest decompress to: enough for some 40 million runs of pages."""
 MAX_HEADER_SIZE = 64 << 20
-"""Largest JSON header that a reader accepts, in bytes."""
+"""The largest JSON header of a manifest that a reader accepts, in bytes."""
 PAYLOAD_ALLOWANCE = 4 << 20
 MAX_RATIO = 256
-"""Limits decompression, so that a small object can't make a reader fill its memory: a payload has at most
-`PAYLOAD_ALLOWANCE` bytes plus `MAX_RATIO` times the object's size. With blocks of 1 KiB, which need 4 bytes
-each, zstd never exceeds this ratio.
+"""The highest compression ratio that a reader accepts in a manifest, so that a small object can't fill its
+memory: a manifest may decompress to `PAYLOAD_ALLOWANCE` bytes plus `MAX_RATIO` times its size. With blocks of
+1 KiB, which need 4 bytes each, zstd never exceeds this ratio.
 """
 ZSTD_LEVEL = 3
 _SHORTEST_WINDOW = zstandard.ZstdCompressionParameters.from_level(ZSTD_LEVEL, window_log=10)
-"""zstd parameters with blocks of 1 KiB, for a payload that would otherwise exceed `MAX_RATIO`."""
+"""zstd parameters with blocks of 1 KiB, which compress less. They are for a manifest that would otherwise
+compress better than readers accept (`MAX_RATIO`).
+"""
 
 ZERO = 0xFFFFFFFF
-"""The chunk number of an extent whose pages are all zero, and so have no chunk."""
+"""The value that a manifest has in place of a chunk's number for a run of all-zero pages, which needs no
+chunk.
+"""
 
 EXTENT = np.dtype([("start", "<u8"), ("pages", "<u4"), ("chunk", "<u4")])
 Extents = NDArray[np.void]
@@ -69,7 +74,9 @@ class ManifestStream:
     size: int | None
     """The file's size in bytes, or None for a process's memory."""
     extents: Extents
-    """The stream's runs of pages, in address order and without overlap."""
+    """The runs of pages of this file or process memory, each with its chunk, in address order and without
+    overlap.
+    """
 
 
 @dataclass(frozen=True)
@@ -77,11 +84,15 @@ class Manifest:
     """The decoded manifest of one tree."""
 
     metadata: Mapping[str, Any]
-    """Caller data; opaque here."""
+    """JSON that the take records about the tree. The storage package does not interpret it."""
     streams: Mapping[str, ManifestStream]
-    """The streams by name, in the order in which they were stored."""
+    """The tree's stored files and process memories (streams), by name, in the order in which they were
+    stored.
+    """
     chunks: Ids
-    """The distinct chunks of all streams."""
+    """The ids of all chunks that the tree uses, each once. The rest of the manifest refers to them by
+    position.
+    """
 
 
 @dataclass(frozen=True)
@@ -93,13 +104,15 @@ class ManifestRef:
     size: int
     """The size of the manifest object in bytes."""
     index: str | None = None
-    """The digest of the index object that was written with the manifest; None if all chunks were already
-    stored.
+    """The digest of the index object that lists the packs written with this manifest; None if all chunks were
+    already stored.
     """
 
 
 def check_stream_name(name: str) -> None:
-    """Raise ValueError unless `name` is printable parts joined by `/`, none of them empty, . or .."""
+    """Raise ValueError unless `name` can name a stored file or process memory in a manifest: a printable path
+    with no empty, `.` or `..` component.
+    """
     if not 0 < len(name) <= _MAX_NAME or not name.isprintable():
         raise ValueError(f"{name[:80]!r} can't name a stream")
     if any(part in ("", ".", "..") for part in name.split("/")):
@@ -107,7 +120,9 @@ def check_stream_name(name: str) -> None:
 
 
 def join_zero_extents(extents: Extents) -> Extents:
-    """Join adjacent ZERO extents, so that read boundaries do not show in the manifest."""
+    """Join adjacent runs of all-zero pages, so that the manifest does not depend on where one read of the
+    pages ended and the next began.
+    """
     if len(extents) < 2:
         return extents
     pages = extents["pages"].astype(np.uint64)
@@ -167,8 +182,8 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
 def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifest:
     """Parse the manifest object `name`.
 
-    Sizes are compared before anything is allocated: at most what an object of this size can justify
-    (and the arrays to check it, and what JSON becomes in memory), whatever it claims.
+    The sizes that it claims are checked before anything is allocated, so the memory used is bounded by the
+    object's real size, plus the arrays that check it and its parsed JSON.
 
     :raises ManifestDamagedError: it is not a manifest, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
@@ -223,7 +238,9 @@ def _split(payload: bytes) -> tuple[dict[str, Any], Ids, Extents]:
 
 
 def _check_extents(extents: Extents, chunk_count: int) -> None:
-    """Raise ValueError for an invalid extent, or two that disagree about a chunk's length."""
+    """Raise ValueError if one of a manifest's runs of pages (extents) is invalid, or two of them give the
+    same chunk different lengths.
+    """
     start, pages, chunk = extents["start"], extents["pages"].astype(np.uint64), extents["chunk"]
     if (pages == 0).any() or (start % PAGE_SIZE != 0).any():
         raise ValueError("an extent is not made of whole pages")

@@ -54,10 +54,12 @@ ENTRY = np.dtype(
         "itemsize": ENTRY_SIZE,
     }
 )
-"""A footer entry as numpy reads it; the same bytes as in the pack."""
+"""The numpy dtype of one chunk's entry in the list at the end of a pack (its footer), byte for byte as
+stored.
+"""
 
 Entries = NDArray[np.void]
-"""Footer entries, shape (n,), dtype `ENTRY`."""
+"""The list of a pack's chunks, as an array of dtype `ENTRY`: the id, offset, sizes and codec of each."""
 
 
 @dataclass(frozen=True)
@@ -69,8 +71,9 @@ class Footer:
     """The pack's encryption salt; empty if it is not encrypted."""
 
     def check(self, size: int, name: str, damaged: type[IntegrityError]) -> None:
-        """Raise `damaged` unless the entries cover the frames of a pack of `size` bytes, without gap or
-        overlap."""
+        """Raise `damaged` unless the listed chunks exactly fill the data area of a pack of `size` bytes,
+        without gap or overlap.
+        """
         overhead = TAG_SIZE if self.salt else 0
         first = HEADER_SIZE + len(self.salt)
         frames_end = size - TRAILER_SIZE - len(self.entries) * ENTRY_SIZE - overhead
@@ -119,7 +122,7 @@ class PackBuilder:
 
     @property
     def size(self) -> int:
-        """The pack's size so far in bytes, without the footer."""
+        """The pack's size so far in bytes, without the list of chunks that will end it."""
         return self._fill
 
     @property
@@ -131,11 +134,13 @@ class PackBuilder:
 
     @property
     def footer(self) -> Footer:
-        """The footer of the frames reserved so far, as `read_footer` will return it."""
+        """The pack's footer, which lists the chunks added so far, as `read_footer` will return it."""
         return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._cipher.salt)
 
     def reserve(self, frame: Frame) -> int:
-        """Reserve space for the next frame, and return the offset to pass to `fill`."""
+        """Reserve space in the pack for the next compressed chunk, and return the offset to pass to
+        `fill`.
+        """
         at = self._fill
         stored = len(frame.data) + self._cipher.overhead
         self._footer += _ENTRY.pack(frame.chunk, at, stored, frame.raw_size, frame.codec)
@@ -143,17 +148,17 @@ class PackBuilder:
         return at
 
     def fill(self, at: int, frame: Frame) -> None:
-        """Encrypt or copy a frame into its reserved space. Several threads may do so at once, in
-        any order.
+        """Encrypt or copy a compressed chunk into the space that `reserve` gave it in the pack. Several
+        threads may do so at once, in any order.
         """
         self._cipher.encrypt(frame.data, at, self._buffer[at : at + len(frame.data) + self._cipher.overhead])
 
     def finish(self) -> tuple[str, memoryview]:
-        """Write footer and trailer. Returns the pack's digest and a view of the whole pack. Call it once,
-        after all frames are filled.
+        """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the
+        pack's digest and a view of the whole pack. Call it once, after all chunks are copied in.
 
-        The digest covers all but the frames: the footer names each by the hash of its chunk, which is
-        compared whenever one is read.
+        The digest covers all but the chunks' data: the footer has each chunk's hash, which is compared
+        whenever the chunk is read.
         """
         end = self._fill + len(self._footer) + self._cipher.overhead
         footer = self._buffer[self._fill : end]
@@ -168,7 +173,8 @@ class PackBuilder:
 def read_footer(
     backend: Backend, name: str, size: int, cipher: RepositoryCipher, *, tail_guess: int = 64 << 10
 ) -> Footer:
-    """Read the footer of the pack `name`, which has `size` bytes, in two or three small requests.
+    """Read the list of chunks at the end of the pack `name`, which has `size` bytes, in two or three small
+    requests.
 
     :raises PackDamagedError: it is not a whole pack of this repository.
     """
@@ -199,7 +205,9 @@ def _read_header(backend: Backend, name: str, cipher: RepositoryCipher) -> PackC
 
 
 def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:
-    """Return the footer's size in bytes, given the last `TRAILER_SIZE` bytes of a pack of `size` bytes."""
+    """Return the size in bytes of a pack's footer (its list of chunks), given the last `TRAILER_SIZE` bytes
+    of a pack of `size` bytes.
+    """
     footer_at, count, _, _, magic = _TRAILER.unpack(data)
     if magic != _END_MAGIC:
         raise PackDamagedError(name=name, what="it does not end like a pack; it may be truncated")
@@ -210,7 +218,9 @@ def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:
 
 
 def parse_footer(data: memoryview, name: str, cipher: PackCipher) -> Footer:
-    """Verify, decrypt and parse a footer. `data` is exactly the footer and the trailer of a pack."""
+    """Verify, decrypt and parse a pack's footer, its list of chunks. `data` is the pack from the footer to
+    its end.
+    """
     footer_at, _, _, checksum, _ = _TRAILER.unpack(data[-TRAILER_SIZE:])
     footer = data[:-TRAILER_SIZE]
     if blake3(footer).digest() != checksum:

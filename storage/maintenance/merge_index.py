@@ -19,7 +19,7 @@ from cw_snapshot.storage.errors import ObjectMissingError, StoreNotPermittedErro
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
 SMALL_INDEX_SIZE = 4 << 20
-"""An index object below this many bytes is a candidate for merging."""
+"""The size in bytes below which a prune may merge an object of the chunk index with others."""
 MAX_SMALL_INDEXES = 16
 """Small index objects are merged only when there are more than this many."""
 MAX_MERGED_ENTRIES = 500_000
@@ -65,7 +65,9 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
 
 def _write(repository: Repository, digests: list[str], gone: Collection[str]) -> int:
-    """Copy these index objects into new ones that name each pack once, and return how many were written."""
+    """Copy these objects of the chunk index into new ones that name each pack once, and return how many were
+    written.
+    """
     seen = set(gone)
     packs: list[IndexedPack] = []
     written = 0

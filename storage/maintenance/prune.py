@@ -54,7 +54,9 @@ GRACE = timedelta(days=1)
 _DELETERS = 8
 """Number of threads that delete objects. They mostly wait for the store."""
 _REPACK_BATCH = 256
-"""Number of packs that are repacked in one batch: up to 8 GiB."""
+"""The number of packs, up to 8 GiB, whose needed chunks a prune copies to new packs before it marks the old
+ones for deletion.
+"""
 
 
 @dataclass(frozen=True)
@@ -64,9 +66,11 @@ class PruneOptions:
     """The only job to which the retention rules apply; None for all jobs."""
     grace: timedelta = GRACE
     most_unused: float = 0.1
-    """The share of garbage that a pack may hold before it is copied."""
+    """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
     alone: bool = False
-    """Nobody else uses the repository, so earlier grace periods need not be honoured."""
+    """Whether nobody else uses the repository. Objects that earlier prunes marked for deletion then need not
+    be kept for as long as those prunes promised.
+    """
     dry_run: bool = False
     """Only report; write nothing."""
     threads: int = 2
@@ -91,20 +95,22 @@ class PruneResult:
     retained: int = 0
     """The number of objects that the store did not let us delete."""
     copied_bytes: int = 0
-    """Size of the new packs."""
+    """The size of the new packs, to which needed chunks were copied from packs that are to be deleted."""
     marked: int = 0
     """The number of packs that this run marked for deletion."""
     marked_bytes: int = 0
     interrupted: bool = False
-    """Whether deleting stopped early, because another prune marked packs that this one relied on. The next
-    prune deletes the rest.
+    """Whether deleting stopped early, because another prune marked packs for deletion that this one expected
+    to keep the needed chunks. The next prune deletes the rest.
     """
     full: StoreFullError | None = None
-    """The error, if a full store left marking or repacking incomplete. Once space is freed, the next run does
-    the rest.
+    """The error, if the store was too full to finish marking objects for deletion or copying chunks to new
+    packs. Once space is freed, the next prune does the rest.
     """
     problems: list[IntegrityError] = field(default_factory=list)
-    """Errors of chunks that could not be copied. Their packs stay as long as a snapshot needs them."""
+    """The errors of chunks that could not be copied to a new pack. Their old packs stay as long as a snapshot
+    needs them.
+    """
 
 
 def prune(
@@ -131,10 +137,12 @@ def prune(
 
 @dataclass
 class RepositoryScan:
-    """The state of a repository at the beginning of a scan, or a little later."""
+    """What a prune has read of a repository before it decides what to delete. All of it was read at or after
+    the time at which the scan began.
+    """
 
     began: float
-    """When the scan began, by `trash.boot_clock`."""
+    """When the scan began, in seconds since this machine booted (`trash.boot_clock`)."""
     now: float
     """When the scan began, by the store's clock."""
     entries: list[TrashEntry]
@@ -144,9 +152,11 @@ class RepositoryScan:
     """The existing packs, by digest."""
     index: ChunkIndex
     needed: ChunkMask
-    """Index rows that the kept snapshots need."""
+    """For each chunk in the repository's index, whether a snapshot that is kept needs it."""
     leaving: ChunkMask
-    """Index rows that the expired snapshots need."""
+    """For each chunk in the repository's index, whether a snapshot that the retention rules delete
+    needs it.
+    """
     manifests: set[str]
     """Digests of the manifests of the kept snapshots."""
     leaving_manifests: set[str]
@@ -162,12 +172,13 @@ def scan_repository(
     log: Callable[[str], None],
     clock: Callable[[], float],
 ) -> RepositoryScan:
-    """Read trash, commits, manifests and indexes, and list the packs.
+    """Read what a prune needs to know: the deletion marks, commits, manifests and chunk index, and the list
+    of packs.
 
-    The order matters. Anything due at `now` was marked so long ago that every take that relied on it has
-    committed, and the commits are listed after `now`.
+    The order matters: the store's time is read before the commits are listed. Whatever may be deleted at that
+    time was marked so long ago that every take that relied on it has committed, and so is in the listing.
 
-    :param job: whose snapshots the rules are for; None for all.
+    :param job: whose snapshots the retention rules are for; None for all.
     :param clock: returns the store's time.
     :raises PruneRefusedError: something that a kept snapshot needs can't be read.
     """
@@ -238,7 +249,7 @@ class _PruneRun:
         self._result = PruneResult()
         self._lock = threading.Lock()
         self._trash_read_at = 0.0
-        """When the trash was last read, by `boot_clock`."""
+        """When the lists of objects marked for deletion (the trash) were last read, in seconds since boot."""
 
     def run(self) -> PruneResult:
         result, options = self._result, self._options
@@ -335,8 +346,8 @@ class _PruneRun:
         return now >= entry.marked + max(grace, entry.grace)
 
     def _pack_states(self, scan: RepositoryScan) -> dict[str, PackState]:
-        """Return the state of each pack in the trash. Packs of an unreadable entry are left out, and so get
-        marked again.
+        """Return for each pack that is marked for deletion whether it may be deleted yet. Packs whose mark
+        can't be read are left out, and so get marked again.
         """
         state: dict[str, PackState] = {}
         for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
@@ -360,8 +371,8 @@ class _PruneRun:
         return len(self._result.removed) < len(going)
 
     def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
-        """Delete the packs and manifests whose grace period is over, then the trash entries that this
-        empties.
+        """Delete the packs and manifests that have been marked for deletion for long enough, then the lists
+        of marks (trash entries) whose packs are all gone.
 
         Returns the digests of the packs that are gone.
         """
@@ -392,8 +403,8 @@ class _PruneRun:
         return gone
 
     def _delete_repacked(self) -> set[str]:
-        """Delete the packs that were just repacked, if a second scan finds the copies. Return their
-        digests.
+        """Delete the packs whose needed chunks were just copied to new packs, if a second scan of the
+        repository finds the copies. Return the digests of the deleted packs.
         """
         scan = self._scan(RetentionPolicy())
         plan = plan_prune(self._pack_infos(scan), self._limits())
@@ -403,10 +414,11 @@ class _PruneRun:
         return gone
 
     def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
-        """Return whether `holders`, the live packs with the needed chunks, are still not marked for deletion.
+        """Return whether `holders`, the packs that this prune expects to keep the needed chunks, are still
+        not marked for deletion.
 
-        Only another prune can have marked them, and they then stay for the shortest grace period. So it is
-        enough to check from time to time.
+        Only another prune can have marked them, and they then stay for at least `trash.SHORTEST_GRACE`. So it
+        is enough to check from time to time.
         """
         with self._lock:
             if (
@@ -460,13 +472,17 @@ class _PruneRun:
         self._result.marked_bytes += size
 
     def _unreferenced_manifests(self, scan: RepositoryScan) -> list[str]:
-        """Return the digests of old manifests that neither a commit nor a trash entry names."""
+        """Return the digests of the manifests that no kept snapshot uses, that are too old to belong to a
+        running take, and that are not yet marked for deletion.
+        """
         known = frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
         digests = (layout.digest_of(found.name) for found in self._older_than_grace(scan, layout.MANIFESTS))
         return [digest for digest in digests if digest is not None and digest not in known]
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Delete old probes, and the pins and bad marks of snapshots that no longer exist."""
+        """Delete old objects left by tests of the store, and the objects that pin a snapshot or mark it as
+        bad if that snapshot no longer exists.
+        """
         strays = [probe.name for probe in self._older_than_grace(scan, layout.PROBES)]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
         noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]

@@ -33,26 +33,35 @@ class PackInfo:
     """Seconds since it was stored, by the store's clock."""
     state: PackState
     stored: int | None
-    """The stored size of all its chunks. None if no index names the pack, because its take still runs or has
-    died.
+    """The stored size of all the pack's chunks, in bytes. None if the pack is not in the chunk index, because
+    its take still runs or has died.
     """
     needed: int
-    """The stored size of its chunks that snapshots need and that no more reliable pack has."""
+    """The stored size in bytes of the pack's chunks that snapshots need. A chunk that is in several packs
+    counts for only one, preferably one that is not marked for deletion.
+    """
     interim: bool = False
-    """Whether only an interim index names the pack, because its take still runs or has died."""
+    """Whether the pack is in the chunk index only provisionally, because the take that wrote it still runs or
+    has died.
+    """
 
 
 @dataclass(frozen=True)
 class PruneLimits:
     grace: float
-    """Seconds between marking and deleting. A take that lasts longer may lose its snapshot."""
+    """Seconds between marking an object for deletion and deleting it. A take that lasts longer may lose its
+    snapshot.
+    """
     settled: float
-    """Seconds after which the take that wrote an indexed pack has most likely committed. If not, a copy is
-    wasted, but nothing is lost."""
+    """The age in seconds from which a prune may treat chunks of an indexed pack as unneeded, since the take
+    that wrote it has most likely committed. If it has not, chunks are copied in vain, but nothing is lost.
+    """
     most_unused: float
-    """The share of a pack, 0 to 1, that may be unneeded before it is copied."""
+    """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
     at_once: bool = False
-    """Delete unneeded packs immediately: nobody else uses the repository, and no grace is wanted."""
+    """Whether unneeded packs are deleted immediately, instead of being marked for a later prune. Only when
+    nobody else uses the repository.
+    """
 
 
 @dataclass

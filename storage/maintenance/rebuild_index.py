@@ -1,4 +1,6 @@
-"""Rebuilding the index from the packs' own footers."""
+"""Rebuilding the index, which says in which pack each chunk is, from the list of chunks at the end of each
+pack.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ class RebuildResult:
     removed: tuple[str, ...]
     """Digests of index objects that were damaged and are deleted now."""
     problems: tuple[IntegrityError, ...]
-    """Packs whose footers can't be read; their chunks are in no index."""
+    """The errors of packs whose own list of chunks can't be read; their chunks stay out of the index."""
 
 
 def rebuild_index(repository: Repository) -> RebuildResult:

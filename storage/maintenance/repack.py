@@ -24,7 +24,7 @@ from cw_snapshot.storage.write.writer import WriterSizes
 
 @dataclass(frozen=True)
 class RepackResult:
-    """Which packs were repacked, and what could not be copied."""
+    """Which packs had their needed chunks copied to new packs, and what could not be copied."""
 
     packs: frozenset[str]
     """Digests of the packs whose needed, intact chunks all have a new durable, indexed copy."""

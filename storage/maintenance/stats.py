@@ -21,7 +21,7 @@ class SpaceUsage:
     raw_bytes: int = 0
     """The size of all pages in the snapshots, before any saving."""
     data_bytes: int = 0
-    """The pages that are not all zero."""
+    """The size of the snapshots' pages that are not all zero, before deduplication."""
     snapshot_bytes: int = 0
     """The size after deduplication within each snapshot: ranks and nodes have much in common."""
     unique_bytes: int = 0

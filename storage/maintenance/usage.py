@@ -33,12 +33,12 @@ class SnapshotUsage:
 
     commit: Commit
     chunks: ChunkMask
-    """For each row of the index, whether the snapshot needs that chunk."""
+    """For each chunk in the repository's index, whether the snapshot needs it."""
     raw_bytes: int
     """The size of all pages in the snapshot, including zero pages."""
     zero_bytes: int
     problems: tuple[IntegrityError, ...]
-    """Errors of the snapshot's damaged or missing parts, which the sizes exclude."""
+    """The errors of the snapshot's damaged or missing manifests and chunks, which the sizes exclude."""
 
 
 def scan_usage(
@@ -49,8 +49,8 @@ def scan_usage(
     *,
     threads: int,
 ) -> None:
-    """Call `each` for every snapshot with its usage, or with the error of its commit. The calls do not
-    overlap.
+    """Call `each` for every snapshot, with the chunks that it needs and its sizes, or with the error if its
+    commit can't be read. The calls do not overlap.
 
     A snapshot that is deleted meanwhile is left out.
     """

@@ -63,14 +63,15 @@ class VerifyResult:
     packs: int
     """The number of indexed packs that the snapshot needs."""
     chunks: int
-    """The number of distinct chunks that the snapshot needs from these packs."""
+    """The number of distinct chunks that the snapshot needs and that the repository's index lists."""
     chunks_read: int
     """The number of chunks that were read back, decompressed and verified."""
     bytes_read: int
     """The decompressed size of the chunks that were read."""
     harm: tuple[IntegrityError, ...] = ()
-    """The problems that affect a restore. Excludes damaged footers and chunks that are intact in another
-    pack."""
+    """The problems found that affect a restore. That excludes damage to a pack's own list of its chunks, and
+    to a chunk that is intact in another pack.
+    """
 
     @property
     def ok(self) -> bool:
@@ -78,7 +79,9 @@ class VerifyResult:
 
     @property
     def harmed(self) -> bool:
-        """Whether a full restore is impossible. Damaged index objects alone do not prevent one."""
+        """Whether a full restore is impossible. Damage to the chunk index alone does not prevent one, since
+        each pack lists its own chunks.
+        """
         return not all(map(_concerns_index, self.harm))
 
     @property
@@ -132,7 +135,9 @@ def verify_snapshot(
 
 
 def sample(count: int, share: float, seed: int) -> NDArray[np.int64]:
-    """Choose a random `share` of `count` rows, and return them in ascending order."""
+    """Choose a random `share` (0 to 1) of the numbers 0 to `count` - 1, and return them in ascending order.
+    They select the chunks to read back.
+    """
     size = math.ceil(count * share)
     return np.sort(np.random.default_rng(seed).permutation(count)[:size])
 
@@ -155,7 +160,7 @@ class Verification:
         self._manifests = self._packs = self._chunks = 0
         self.chunks_read = self.bytes_read = 0
         self.unreadable: dict[int, bool] = {}
-        """For every chunk that could not be read back, by its `number` in the table: whether it is lost for
+        """For every chunk that could not be read back, by its `ChunkTable.number`: whether it is lost for
         good.
         """
 
@@ -193,7 +198,9 @@ class Verification:
         )
 
     def check_manifests(self, commit: Commit, index: ChunkIndex) -> ChunkTable:
-        """Check the manifests against the index. Returns all chunks that they need and the index has."""
+        """Check that the repository's index lists every chunk that the commit's manifests need. Returns those
+        that it lists.
+        """
         ids = [np.zeros((0, 4), np.uint64)]
         rows = [np.zeros(0, np.int64)]
         for entry in commit.nodes:
@@ -232,7 +239,9 @@ class Verification:
             self.report(ManifestDamagedError(name=name, what=f"chunk {chunk} has another length in its pack"))
 
     def check_packs(self, table: ChunkTable, index: ChunkIndex) -> ChunkTable:
-        """Check that the packs exist and their footers agree. Returns the chunks of the existing packs."""
+        """Check that the packs of the chunks in `table` exist, and that each pack's own list of chunks agrees
+        with the index. Returns the chunks whose packs exist.
+        """
         present = []
         for pack in np.unique(table.pack).tolist():
             if index.is_lost(pack):
@@ -310,7 +319,9 @@ class Verification:
 
 
 def _footer_matches(table: ChunkTable, entries: Entries) -> bool:
-    """Return whether a pack's footer lists every row of `table`, which holds only chunks of that pack."""
+    """Return whether a pack's own list of chunks (its footer) includes every chunk in `table`, which holds
+    what the index says is in that pack.
+    """
     at = np.searchsorted(entries["offset"], table.offset)
     if (at >= len(entries)).any():
         return False

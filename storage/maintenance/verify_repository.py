@@ -31,9 +31,9 @@ class RepositoryVerifyResult:
     """The damaged snapshots that are beyond repair."""
     problems: tuple[IntegrityError, ...]
     packs: int
-    """Packs whose footers were compared with the index."""
+    """The number of packs whose own list of chunks was compared with the repository's index."""
     chunks: int
-    """The number of chunks in these packs that were checked."""
+    """The number of chunks that were checked to be in their packs, whether or not they were read back."""
     chunks_read: int
     """The number of chunks that were read back, decompressed and verified."""
     bytes_read: int
@@ -49,8 +49,8 @@ def verify_repository(
     progress: ProgressCallback | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> RepositoryVerifyResult:
-    """Verify all snapshots and all indexed packs. That includes live packs that no snapshot needs, because
-    the next take may rely on them.
+    """Verify all snapshots and all packs in the index. That includes packs that no snapshot needs, unless
+    they are marked for deletion, because the next take may reuse their chunks.
 
     :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
     :param seed: selects the sample; another seed reads other chunks.

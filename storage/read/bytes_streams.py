@@ -1,4 +1,6 @@
-"""A page source and a page sink for small files that are held in memory as bytes."""
+"""Adapters that store a small file from bytes in memory (`BytesSource`), and read one back into memory
+(`BytesSink`).
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,9 @@ from cw_snapshot.storage.pages import Bytes, round_up
 
 
 class BytesSource:
-    """A `PageSource` over bytes: a small file. Give `len(data)` as the stream's size."""
+    """Offers a small file that is held in memory as pages to store. Pass `len(data)` as `size` to
+    `TreeWriter.add_stream`.
+    """
 
     def __init__(self, data: Bytes) -> None:
         self._data = memoryview(data).cast("B")

@@ -35,7 +35,9 @@ class DecodedChunks:
 
     data: memoryview
     places: list[tuple[int, int, int]]
-    """Per chunk: its row in the table, and where in `data` it begins and ends."""
+    """For each chunk: its row in the `ChunkTable` of chunks to read, and where it begins and ends in the
+    buffer `data`.
+    """
 
 
 class ChunkFetcher:
@@ -51,7 +53,9 @@ class ChunkFetcher:
         *,
         others: bool = True,
     ) -> None:
-        """:param key: the key for chunk ids.
+        """Prepare to read the chunks that `table` lists.
+
+        :param key: the key of the hash that gives chunks their ids.
         :param others: replace a damaged chunk with an intact copy, if there is one.
         """
         self._others = others
@@ -67,8 +71,8 @@ class ChunkFetcher:
     def chunks(
         self, read: PackRead, on_damage: Callable[[ChunkDamagedError], None] | None = None
     ) -> Iterator[tuple[int, memoryview]]:
-        """Yield the table row and the bytes of every chunk of `read`. The bytes are valid until the next
-        iteration.
+        """Fetch one byte range of a pack (`read`), and yield each chunk in it: its row in the table of chunks
+        to read, and its verified bytes. The bytes are valid until the next iteration.
         """
         for found in self.batches(read, on_damage):
             for row, begin, end in found.places:
@@ -82,7 +86,8 @@ class ChunkFetcher:
         stored: Bytes | None = None,
         into: NDArray[np.uint8] | None = None,
     ) -> Iterator[DecodedChunks]:
-        """Yield the chunks of `read` in batches, each chunk verified against its id.
+        """Fetch one byte range of a pack (`read`), and yield its chunks several at a time, each decompressed
+        and verified against its id.
 
         The next batch reuses the memory, unless `into` has room for all of them.
 
@@ -143,9 +148,10 @@ class ChunkFetcher:
         chunks: memoryview,
         bounds: list[int],
     ) -> dict[int, str]:
-        """Decode the chunks of `rows` into `chunks` at `bounds`. Returns errors by row.
+        """Decrypt, decompress and verify the chunks in these `rows` of the table of chunks to read. Write
+        them to the buffer `chunks`, at the offsets `bounds`. Returns errors by row.
 
-        :param data: the pack's bytes, starting at `begin`.
+        :param data: the pack's bytes, starting at offset `begin`.
         """
         table = self._table
         offset, stored = table.offset[rows], table.stored[rows]

@@ -19,7 +19,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE, Run
 Numbers = NDArray[np.int64]
 
 _ZEROS = -1
-"""The chunk number of pages that are all zero."""
+"""The value in place of a chunk's number for pages that are all zero, and so have no chunk."""
 
 
 @dataclass(frozen=True)
@@ -28,11 +28,17 @@ class PageSpans:
 
     start: Numbers
     end: Numbers
-    """Like `start`, an address in pages: in bytes, the highest address would overflow the type."""
+    """The exclusive end address of each range, counted in pages: in bytes, the highest address would overflow
+    int64.
+    """
     chunk: Numbers
-    """The chunk's number from `number_chunks`, which is the same in both snapshots."""
+    """For each range, a number that identifies its chunk. Equal chunks have equal numbers in both compared
+    snapshots (`number_chunks`).
+    """
     base: Numbers
-    """The page address at which the chunk begins; 0 for zero pages, which are all equal."""
+    """For each range, the address in pages at which its chunk begins; 0 for zero pages, which are
+    all equal.
+    """
 
     @property
     def nbytes(self) -> int:
@@ -45,7 +51,7 @@ class PageDiff:
 
     equal_bytes: int = 0
     changed_bytes: int = 0
-    """Pages that both snapshots have, but in different chunks."""
+    """The size of the pages at addresses that both snapshots have, but in different chunks."""
     new_bytes: int = 0
     gone_bytes: int = 0
 
@@ -59,7 +65,7 @@ class ChunkDiff:
 
     common_bytes: int
     first_bytes: int
-    """Chunks that only the first snapshot has."""
+    """The uncompressed size of the chunks that only the first of the two snapshots has."""
     second_bytes: int
 
 
@@ -70,7 +76,9 @@ def number_chunks(ids: list[Ids]) -> list[Numbers]:
 
 
 def spans(extents: Extents, numbers: Numbers) -> PageSpans:
-    """Convert a stream's extents to spans, given the result of `number_chunks` for its manifest."""
+    """Convert a manifest's runs of pages for one file or process to `PageSpans`, which can be compared
+    between snapshots. `numbers` is the result of `number_chunks` for that manifest.
+    """
     start = (extents["start"] // PAGE_SIZE).astype(np.int64)
     zero = extents["chunk"] == ZERO
     chunk = np.full(len(extents), _ZEROS, np.int64)
@@ -80,8 +88,8 @@ def spans(extents: Extents, numbers: Numbers) -> PageSpans:
 
 
 def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
-    """Map the spans of a file to the memory ranges `places`, (address, bytes), which hold its pages in order
-    from offset 0.
+    """Translate ranges of pages from offsets in a stored file to memory addresses. The file holds the pages
+    of the memory ranges `places`, (address, bytes), in order from offset 0.
     """
     address, size = _in_pages(places)
     offset = np.cumsum(size) - size
@@ -93,14 +101,16 @@ def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
 
 
 def restrict(found: PageSpans, runs: list[Run]) -> PageSpans:
-    """Return the parts of `found` that lie in `runs`, which are (address, bytes) and ascending."""
+    """Clip the ranges of pages in `found` to the address ranges `runs`, which are (address, bytes) and
+    ascending.
+    """
     begin, size = _in_pages(runs)
     here, _, start, end = _overlaps(found.start, found.end, begin, begin + size)
     return PageSpans(start, end, found.chunk[here], found.base[here])
 
 
 def merge_spans(parts: list[PageSpans]) -> PageSpans:
-    """Merge sets of spans that do not overlap into one sorted set."""
+    """Merge several lists of page ranges, which do not overlap, into one list sorted by address."""
     columns = {
         f.name: np.concatenate([np.zeros(0, np.int64), *(getattr(p, f.name) for p in parts)])
         for f in fields(PageSpans)
@@ -110,7 +120,9 @@ def merge_spans(parts: list[PageSpans]) -> PageSpans:
 
 
 def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
-    """Compare two sets of spans address by address."""
+    """Compare the page ranges of two snapshots address by address, and count the bytes that are equal,
+    changed, new and gone.
+    """
     a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
     same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
     both = int((end - start).sum()) * PAGE_SIZE
@@ -119,14 +131,16 @@ def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
 
 
 def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff:
-    """Compare the chunks of two snapshots, given all their streams as :func:`spans` returns them."""
+    """Count the bytes of chunks that two snapshots share and that only one has, given the page ranges of all
+    their files and processes as :func:`spans` returns them.
+    """
     before, after = _chunk_sizes(first), _chunk_sizes(second)
     common = sum(before[number] for number in before.keys() & after.keys())
     return ChunkDiff(common, sum(before.values()) - common, sum(after.values()) - common)
 
 
 def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
-    """Return the size in bytes of each chunk in `parts`, by chunk number."""
+    """Return the size in bytes of each chunk that the page ranges in `parts` use, by chunk number."""
     found: dict[int, int] = {}
     for part in parts:
         data = part.chunk != _ZEROS

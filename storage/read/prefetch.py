@@ -22,7 +22,8 @@ _LAST_READ_SECONDS = 1.0
 
 
 class Prefetcher:
-    """Reads, decodes and verifies chunks in the background.
+    """Reads, decompresses and verifies a restore's first chunks in the background, before the processes that
+    will receive them exist.
 
     An error only ends the prefetching: `TreeReader.restore_pages` repeats that read and reports the error.
 
@@ -51,8 +52,8 @@ class Prefetcher:
             run_workers(self._monitor, reads, self._worker, name="cw-head", threads=threads)
 
     def _buffer_size(self, read: PackRead) -> int:
-        """Return the size of the mapping for a read's chunks. A large one is rounded up to huge pages,
-        because only then does the kernel align it for them.
+        """Return the size of the memory mapping that holds the decompressed chunks of one read from a pack. A
+        large one is rounded up to huge pages, because only then does the kernel align it for them.
         """
         size = int(self._table.raw[read.first : read.last].sum(dtype=np.int64))
         return size if size < _HUGE_PAGE else size + -size % _HUGE_PAGE
@@ -97,8 +98,8 @@ class Prefetcher:
         self._decoded = {}
 
     def hand_over(self, table: ChunkTable) -> dict[PackRead, list[DecodedChunks]]:
-        """Stop prefetching and return the decoded chunks. Return none if `table` lists other chunks than the
-        prefetched one.
+        """Stop prefetching and return the chunks decoded so far. Return none of them if `table`, the chunks
+        that the restore now wants, differs from what was to be prefetched.
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         self.wait()

@@ -24,9 +24,9 @@ class ReadLimits:
     """Limits, in bytes, for merging neighbouring chunks into one read."""
 
     longest: int = 8 << 20
-    """Longest read, unless a single chunk is longer."""
+    """The most bytes to read from a pack in one request, unless a single chunk is longer."""
     gap: int = 256 << 10
-    """A gap up to this size is read and discarded, which saves a request."""
+    """The most unwanted bytes between two chunks of a pack that are read and discarded to save a request."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,9 @@ class ChunkTable:
     raw: NDArray[np.uint32]
     codec: NDArray[np.uint8]
     number: NDArray[np.int64]
-    """The chunk's position among the requested ids."""
+    """For each chunk, its position in the list of ids from which the table was built, such as a
+    manifest's.
+    """
 
     def __len__(self) -> int:
         return len(self.pack)
@@ -49,27 +51,30 @@ class ChunkTable:
 
 @dataclass(frozen=True)
 class PackRead:
-    """One ranged read of a pack, and the rows of the chunk table that it covers."""
+    """One ranged read of a pack, and which of the chunks to read (rows of a `ChunkTable`) it covers."""
 
     pack: int
     offset: int
     length: int
     first: int
     last: int
-    """The index after the last row of the chunk table that this read covers."""
+    """The exclusive end of the range of chunks that this read covers, as a row number of the `ChunkTable`."""
 
 
 @dataclass(frozen=True)
 class ChunkDestinations:
-    """The streams and addresses to which chunks are written. Those of table row r are the entries `bounds[r]`
-    to `bounds[r + 1]`.
+    """Where a restore writes each chunk: into which files or process memories, and at which addresses. The
+    destinations of the chunk in row r of the `ChunkTable` are the array elements `bounds[r]` to `bounds[r +
+    1]`.
     """
 
     bounds: NDArray[np.int64]
     sink: NDArray[np.int64]
-    """The position of the destination stream among the requested streams."""
+    """For each write of a chunk, the file or process memory that receives it, as a position among those being
+    restored.
+    """
     start: NDArray[np.uint64]
-    """The address in that stream."""
+    """For each write of a chunk, the memory address or file offset at which it goes."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +87,9 @@ class ZeroRun:
 def chunk_table(
     ids: Ids, numbers: NDArray[np.int64], rows: NDArray[np.int64], index: ChunkIndex
 ) -> ChunkTable:
-    """Build the table of the chunks `ids[numbers]`, which `index` has at `rows`."""
+    """Return where the chunks `ids[numbers]` are stored, sorted by pack and offset for reading. `rows` are
+    their rows in the repository's `index`.
+    """
     found = index.locations(rows)
     order = np.lexsort((found.offset, found.pack))
     return ChunkTable(
@@ -97,14 +104,15 @@ def chunk_table(
 
 
 def select_rows(table: ChunkTable, rows: NDArray[np.int64]) -> ChunkTable:
-    """Return a table with only these rows, which must be ascending."""
+    """Return a table of chunks to read that has only these rows of `table`. They must be ascending."""
     return ChunkTable(**{field.name: getattr(table, field.name)[rows] for field in fields(table)})
 
 
 def find_wrong_length(
     streams: Sequence[Extents], known: NDArray[np.int64], raw: NDArray[np.uint32]
 ) -> int | None:
-    """Return the number of a chunk whose length in its pack differs from that of its extents, or None.
+    """Return the number (position in the manifest) of a chunk whose length in its pack differs from the
+    length that the manifest gives it, or None.
 
     :param known: numbers of the chunks whose length in the pack is known.
     :param raw: that length in bytes, by number.
@@ -121,7 +129,9 @@ def find_wrong_length(
 
 
 def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
-    """Return the ranged reads that cover every row of `table`, in the table's order."""
+    """Return the ranged reads of packs that fetch every chunk in `table`, in the table's order. Neighbouring
+    chunks share a read.
+    """
     if not len(table):
         return []
     offset = table.offset.astype(np.int64)
@@ -143,7 +153,9 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
 
 
 def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
-    """Return the numbers of all chunks that the streams' extents use, ascending."""
+    """Return the positions in the manifest's list of all chunks that these files or process memories use,
+    ascending.
+    """
     numbers = [extents["chunk"][extents["chunk"] != ZERO] for extents in streams]
     most = max((int(found.max()) + 1 for found in numbers if len(found)), default=0)
     wanted = np.zeros(most, dtype=np.bool_)  # np.unique loads another part of numpy, for 50 ms
@@ -153,7 +165,9 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
 
 
 def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkDestinations:
-    """Find for every row of `table` the streams and addresses at which its chunk belongs."""
+    """Find for every chunk in `table` the files or process memories (`streams`) that contain it, and its
+    addresses in them.
+    """
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
     data = [extents[extents["chunk"] != ZERO] for extents in streams]
@@ -168,7 +182,7 @@ def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count
 
 
 def zero_runs(streams: Sequence[Extents]) -> list[ZeroRun]:
-    """Return all ranges of zero pages in the streams."""
+    """Return all ranges of zero pages in these files or process memories (`streams`)."""
     runs = []
     for sink, extents in enumerate(streams):
         zero = extents[extents["chunk"] == ZERO]

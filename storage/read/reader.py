@@ -1,7 +1,7 @@
-"""Reading a tree from a snapshot: a manifest goes in, and the pages of its streams come out.
+"""Reading a tree from a snapshot: given its manifest, deliver the pages of its files and process memories.
 
-Pages come from packs in the packs' order, by several threads, each chunk read and decompressed
-once and verified against its id before any sink sees it.
+Several threads read the packs from front to back. Each chunk is read and decompressed once, and verified
+against its id before it is delivered.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _MIN_FETCHERS = 4
 _Task = PackRead | list[ZeroRun]
 
 ProgressCallback = Callable[[int, int], None]
-"""Called with the bytes done and the total."""
+"""A callback that is given the bytes processed so far, and the total to process."""
 
 
 def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
@@ -78,7 +78,7 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
 
 
 class TreeReader:
-    """Reads the streams of one tree from a snapshot."""
+    """Reads the stored files and process memories (streams) of one tree from a snapshot."""
 
     def __init__(self, repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> None:
         """Load and check the manifest.
@@ -94,27 +94,27 @@ class TreeReader:
 
     @property
     def metadata(self) -> Mapping[str, Any]:
-        """The metadata that was passed to `TreeWriter.finish`."""
+        """The JSON that the take recorded about the tree in its manifest (`TreeWriter.finish`)."""
         return self._manifest.metadata
 
     @property
     def streams(self) -> Mapping[str, ManifestStream]:
-        """The tree's streams, by name."""
+        """The tree's stored files and process memories, by name."""
         return self._manifest.streams
 
     @property
     def chunks(self) -> Ids:
-        """The ids of the tree's chunks. Extents refer to them by position."""
+        """The ids of the tree's chunks. The manifest's runs of pages refer to them by position."""
         return self._manifest.chunks
 
     def read_file(self, name: str) -> bytes:
-        """Return the whole content of a stream that is a file."""
+        """Return the whole content of one file that is stored with the tree."""
         return self.read_files([name])[name]
 
     def read_files(self, names: Sequence[str], *, threads: int = 1) -> dict[str, bytes]:
-        """Return the whole content of several file streams, read in one pass.
+        """Return the whole content of several files that are stored with the tree, read in one pass.
 
-        :raises StreamMissingError: there is no such stream, or it has no size.
+        :raises StreamMissingError: the manifest has no such name, or it names a process's memory.
         """
         sinks = {}
         for name in names:
@@ -131,15 +131,15 @@ class TreeReader:
         return {name: sink.value() for name, sink in sinks.items()}
 
     def check(self) -> None:
-        """Check, without reading pages, that every chunk of every stream is in an existing pack.
+        """Check, without reading pages, that every chunk of the tree is in an existing pack.
 
         :raises IntegrityError: the first thing that is missing.
         """
         self.locate()
 
     def locate(self) -> tuple[ChunkIndex, ChunkTable]:
-        """Return the index and the table of all the tree's chunks, for callers that read them in their own
-        order.
+        """Return the repository's chunk index, and a table of where each of the tree's chunks is stored, for
+        callers that read them in their own order.
 
         :raises IntegrityError: the first thing that is missing.
         """
@@ -147,7 +147,8 @@ class TreeReader:
         return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
 
     def prefetch(self, names: Sequence[str], *, threads: int, memory: int) -> Prefetcher:
-        """Start decoding up to `memory` bytes for a later :meth:`restore_pages` of exactly these streams.
+        """Start reading and decompressing up to `memory` bytes of chunks in the background, for a later
+        :meth:`restore_pages` of exactly these files and process memories.
 
         :raises IntegrityError: a chunk is missing.
         """
@@ -165,7 +166,8 @@ class TreeReader:
         limits: ReadLimits | None = None,
         prefetcher: Prefetcher | None = None,
     ) -> None:
-        """Write all pages of each stream that is named in `sinks` to its sink.
+        """Write all pages of each stored file or process memory (stream) that is named in `sinks` to the
+        `PageSink` given for it.
 
         Index errors, wrong sizes and missing packs are found before the first page is delivered. A damaged
         chunk is found only when it is read, and it is never delivered. The first error stops all threads and
@@ -241,7 +243,9 @@ class TreeReader:
             return self._index
 
     def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
-        """Return the table of all chunks of `streams`, or raise an error that names what is missing."""
+        """Return where each chunk of these files and process memories is stored, or raise an error that names
+        what is missing.
+        """
         ids = self._manifest.chunks
         numbers = wanted_chunks(streams)
         rows = index.find(ids[numbers])
@@ -262,8 +266,8 @@ class TreeReader:
 
 
 def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[int, list[Piece]]:
-    """Group decoded chunks into the writes for each sink, by sink number. Data that is contiguous in both
-    buffer and sink becomes one piece.
+    """Group decompressed chunks into the writes for each file or process memory being restored, keyed by its
+    position among them. Data that is contiguous in both the buffer and the destination becomes one write.
     """
     if not chunks.places:
         return {}

@@ -1,10 +1,10 @@
-"""Reading a tree in address order, one step ahead of the consumer.
+"""Reading a stored tree in address order, with read-ahead, in order to store it again.
 
-`TreeReader.restore_pages` delivers pages in the order of the packs, to sinks that take them in any order. A
-consumer that stores them again needs them stream by stream, each from its first address to its last. The data
-extents of all streams, one stream after the other, are divided into steps. The chunks of a step are read
-together, in the order of the packs, while the previous step is consumed: streams that were stored one after
-another are read in large pieces, and small files many at a time.
+`TreeReader.restore_pages` delivers pages in the order of the packs. A consumer that stores them again needs
+one file or process memory (stream) after the other, each from its first address to its last. So the chunks
+are divided, in that order, into groups called steps. The chunks of a step are read together, in the order of
+the packs, while the previous step is consumed: streams that were stored one after another are read in large
+pieces, and small files many at a time.
 """
 
 from __future__ import annotations
@@ -32,32 +32,40 @@ class ReadAheadLimits:
     """Memory limits for reading ahead, in bytes of decompressed chunks."""
 
     step: int = 32 << 20
-    """Bytes read in one step. Two steps are held: one being consumed, one being read."""
+    """The bytes of chunks that are read ahead as one group. Two groups are in memory: one being consumed, one
+    being read.
+    """
     kept: int = 0
-    """Size of the cache for chunks that recur. Chunks that do not fit are read again."""
+    """The size in bytes of the cache for chunks that occur again later in the tree. Chunks that do not fit
+    are read again.
+    """
 
 
 @dataclass(frozen=True)
 class ReadAheadStep:
-    """A range of data extents whose chunks are read together."""
+    """One group of chunks that are read ahead together, when a stored tree is read in address order."""
 
     stop: int
-    """The index after the step's last extent, counted over all streams."""
+    """Where this group of chunks ends (exclusive), as a position in the sequence of all the tree's chunks in
+    address order, repeats included.
+    """
     fetch: Sequence[int]
-    """Numbers of the chunks to read, each once."""
+    """The chunks to read from the store for this group, each once, as positions in the manifest's list."""
     stay: Sequence[int]
-    """The chunks in `fetch` that stay cached for later steps."""
+    """Those of the chunks read for this group that stay cached, because a later group needs them again."""
     drop: Sequence[int]
-    """Numbers of the chunks to release after this step."""
+    """The chunks to free once this group is consumed, as positions in the manifest's list."""
 
 
 def plan_steps(
     uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: ReadAheadLimits
 ) -> list[ReadAheadStep]:
-    """Divide the data extents of a tree into steps. Pure.
+    """Divide a tree's chunks, in address order, into groups that are read ahead together, and decide which
+    chunks stay cached between groups. Pure.
 
-    :param uses: the chunk's number for each extent, in order.
-    :param sizes: bytes of each chunk, by number.
+    :param uses: the chunks in the order in which they are needed, repeats included, as positions in the
+        manifest's list.
+    :param sizes: the size in bytes of each chunk in that list.
     """
     last = np.zeros(len(sizes), dtype=np.int64)
     last[uses] = np.arange(len(uses))  # for a repeated number, the last one wins
@@ -93,8 +101,8 @@ def plan_steps(
 
 
 class SequentialReader:
-    """Offers the streams of a stored tree as `PageSource`s. Use it as a context manager, so that its threads
-    end.
+    """Offers each file and process memory of a stored tree as a `PageSource`, so that it can be stored again
+    elsewhere. Use it as a context manager, so that its threads end.
     """
 
     def __init__(
@@ -138,13 +146,17 @@ class SequentialReader:
         self._pool.shutdown(cancel_futures=True)
 
     def sources(self) -> Iterator[tuple[ManifestStream, PageSource]]:
-        """Yield every stream with its pages. Read each source to its end before asking for the next."""
+        """Yield every stored file or process memory of the tree, with a `PageSource` of its pages. Read each
+        to its end before asking for the next.
+        """
         chunks = self._chunks()
         for stream in self._streams:
             yield stream, _StreamPages(stream.extents, chunks)
 
     def _chunks(self) -> Iterator[Bytes]:
-        """Yield the bytes of every data extent, in order."""
+        """Yield the bytes of the tree's chunks in address order, one file or process after the other, repeats
+        included.
+        """
         held: dict[int, Bytes] = {}
         at = 0
         coming = self._begin(self._steps[0]) if self._steps else []
@@ -160,7 +172,9 @@ class SequentialReader:
                 del held[chunk]
 
     def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, Bytes]]]:
-        """Start reading the chunks of a step."""
+        """Start reading one group of chunks (`step`) in the background, and return a future for
+        each request.
+        """
         table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
@@ -171,16 +185,18 @@ class SequentialReader:
 
 
 class _StreamPages:
-    """One stream as a `PageSource`. It is read in order, so addresses can be ignored."""
+    """One stored file or process memory as a `PageSource`. It is read in order, so addresses can be
+    ignored.
+    """
 
     def __init__(self, extents: Extents, chunks: Iterator[Bytes]) -> None:
         self._extents = extents
         self._chunks = chunks
         self._pieces = iter(zip(extents["pages"].tolist(), extents["chunk"].tolist(), strict=True))
         self._data: memoryview | None = None
-        """The current extent's data; None for zeros."""
+        """The chunk that is being delivered; None during a run of zero pages."""
         self._at = self._end = 0
-        """The bytes of the current extent that were delivered; `_end` is the extent's length."""
+        """How many bytes of the current chunk or run of zero pages were delivered; `_end` is its length."""
 
     def runs(self) -> list[Run]:
         start = self._extents["start"].astype(np.uint64)

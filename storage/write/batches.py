@@ -1,8 +1,8 @@
-"""Splitting a source into batches of whole chunks, and putting the results back in order.
+"""Reading the pages to store in batches of whole chunks, and putting the processed batches back in order.
 
 A batch is what one read fills: a pooled buffer, with the chunk boundaries in it. Several threads process the
-batches of a stream, so they finish in any order. `StreamState` restores the address order, because that order
-in the packs lets a restore read sequentially.
+batches of one file or process memory (a stream), so they finish in any order. `StreamState` restores the
+address order, because that order in the packs lets a restore read sequentially.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def buffer_size(unit: int, params: ChunkerParams) -> int:
 
 @dataclass(frozen=True)
 class ChunkedBuffer:
-    """A buffer of pages and its chunk boundaries. Pages from `cuts.open_from` on are repeated in the next
-    buffer.
+    """A buffer of pages and its chunk boundaries. The pages of an unfinished last chunk (from
+    `cuts.open_from` on) are repeated in the next buffer.
     """
 
     buffer: Buffer
@@ -52,7 +52,7 @@ class ChunkedBuffer:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all extents, zeros included."""
+        """The size of the buffer's finished chunks and runs of zero pages, in bytes."""
         return int(self.cuts.pages.sum()) * PAGE_SIZE
 
     @property
@@ -63,7 +63,8 @@ class ChunkedBuffer:
 def read_batches(
     source: PageSource, runs: Sequence[Run], pool: BufferPool[Buffer], params: ChunkerParams, unit: int
 ) -> Iterator[ChunkedBuffer]:
-    """Read `runs` of `source`, `unit` bytes at a time, and yield each buffer with its chunk boundaries.
+    """Read the page ranges `runs` from `source`, `unit` bytes at a time, and yield each buffer with its chunk
+    boundaries.
 
     Every buffer comes from `pool`, and the consumer must return it. One is held at a time.
     """
@@ -91,8 +92,8 @@ def read_batches(
 
 @dataclass
 class BatchResult:
-    """A processed batch: the ids of all its chunks, and the compressed frames of those that must be
-    stored.
+    """One buffer of pages after hashing and compression: the ids of all its chunks, and the compressed data
+    of those that must be stored.
     """
 
     cut: ChunkedBuffer
@@ -102,29 +103,41 @@ class BatchResult:
 
 @dataclass
 class StreamState:
-    """The progress of one stream that is being stored. Hold the monitor's lock to change it."""
+    """The progress of storing one file or one process's memory. Hold the lock `PipelineMonitor.changed` to
+    change it.
+    """
 
     name: str
     size: int | None
     lane: str
     turn: int = 0
-    """The number of batches that were read first although their addresses come last."""
+    """The number of buffers of pages that were read before reading wrapped around to the lowest address.
+    Reading may begin in the middle, so these come last in address order.
+    """
     submitted: int = 0
-    """Batches handed out so far: the sequence number of the next."""
+    """The number of buffers of pages queued for hashing and compression so far, which is the sequence number
+    of the next.
+    """
     appended: int = 0
-    """Batches whose frames are in packs: the sequence number of the next to be appended."""
+    """The number of buffers of pages whose new chunks are in packs, which is the sequence number of the next
+    to go there.
+    """
     waiting: dict[int, BatchResult] = field(default_factory=dict)
-    """Results that are done, by sequence number, but not appended yet."""
+    """The buffers of pages that are hashed and compressed, but wait for their turn to go into a pack, by
+    sequence number.
+    """
     cuts: list[ChunkBoundaries] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
 
     def all_ids(self) -> Ids:
-        """Return the chunk ids in address order, one row per data extent."""
+        """Return the ids of the chunks of this file or process memory in address order, repeats included."""
         ids = self._in_address_order(self.ids)
         return ids_from_bytes(b"".join(ids))
 
     def extents(self, chunks: NDArray[np.int64]) -> Extents:
-        """Return the extents in address order. `chunks` has the chunk number of each data extent."""
+        """Return the manifest's runs of pages for this file or process memory, in address order. `chunks`
+        has, for each run that is not all zero, the position of its chunk in the manifest's list.
+        """
         extents = np.empty(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
         if not len(extents):
             return extents

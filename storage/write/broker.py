@@ -11,7 +11,9 @@ from cw_snapshot.storage.interfaces import Claim
 
 
 class LocalBroker:
-    """A `ChunkBroker` that lets the first caller store each chunk that is not in the index."""
+    """Decides who stores each chunk in an operation on one node: the first caller that asks, unless the
+    repository already has the chunk.
+    """
 
     def __init__(self, index: ChunkIndex) -> None:
         self._index = index

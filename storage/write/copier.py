@@ -23,12 +23,12 @@ from cw_snapshot.storage.write.safe_commit import add_commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _LANE = "copy"
-"""The pack lane of all streams. They are copied one after the other, so they can share packs in
-that order.
+"""The `lane` that a copy passes to `TreeWriter.add_stream` for every file and process memory, so that they
+share packs. They are copied one after the other, and so stay in order there.
 """
 
 OpenWriter = Callable[[ChunkBroker], TreeWriter]
-"""Creates a writer into the target repository."""
+"""A function that creates a `TreeWriter` for the repository to which a snapshot is copied."""
 
 
 class SnapshotCopier:

@@ -20,17 +20,21 @@ from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
 _GROWTH = 4
-"""The next interim index is written when the unindexed packs reach a quarter of the indexed bytes. An
-interruption then wastes at most a fifth of what was stored, and 100 GiB need about 30 objects, which every
-reader must read.
+"""Sets how often a running take adds its new packs to the chunk index: when they reach 1/`_GROWTH` of the
+bytes that it has indexed already. An interruption then wastes at most a fifth of what was stored, and 100 GiB
+need about 30 index objects, which every reader must read.
 """
 
 
 class IndexWriter:
-    """Writes the index objects of one tree. Thread-safe."""
+    """Writes the index objects, which say in which pack each chunk is, for the new packs of one tree.
+    Thread-safe.
+    """
 
     def __init__(self, backend: Backend, cipher: RepositoryCipher, *, least: int) -> None:
-        """:param least: the fewest bytes of packs for which an interim index is written."""
+        """:param least: the fewest bytes of new packs for which an index object is written before the take
+        ends.
+        """
         self._backend = backend
         self._cipher = cipher
         self._least = least
@@ -40,7 +44,9 @@ class IndexWriter:
         self._interim: list[str] = []
 
     def add_pack(self, pack: IndexedPack) -> None:
-        """Note a pack that is durable, and write an interim index if one is due."""
+        """Note a pack that is now in the store. Once enough have gathered, write a provisional index object
+        for them, so that the next take can reuse them if this one is interrupted.
+        """
         with self._lock:
             self._pending.append(replace(pack, interim=True))
             self._pending_bytes += pack.size
@@ -52,8 +58,8 @@ class IndexWriter:
         self._interim.append(self._write(packs))
 
     def finish(self, packs: Sequence[IndexedPack]) -> str | None:
-        """Write one index of all the tree's packs, and delete the interim ones. Return its digest, or None if
-        there are no packs.
+        """Write one index object for all the tree's new packs, and delete the provisional ones written during
+        the take. Return its digest, or None if there are no packs.
         """
         if not packs:
             return None

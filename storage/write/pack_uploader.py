@@ -25,11 +25,13 @@ class _OpenPack:
         self.buffer = buffer
         self.builder = PackBuilder(buffer.data, cipher, target=target, max_entries=max_entries)
         self.filling = 0
-        """The number of threads that are copying frames into the pack."""
+        """The number of threads that are copying compressed chunks into the pack."""
 
 
 class PackUploader:
-    """Appends frames to one open pack per lane, and uploads the full packs. Thread-safe."""
+    """Appends compressed chunks to packs, and uploads the full packs. Each lane (the data of one rank, or the
+    small files) has its own open pack. Thread-safe.
+    """
 
     def __init__(
         self,
@@ -68,9 +70,10 @@ class PackUploader:
         )
 
     def append(self, lane: str, frames: Iterable[Frame]) -> None:
-        """Put `frames` into the lane's packs, in order. Waits while all buffers are being uploaded.
+        """Put the compressed chunks `frames`, in order, into the packs of `lane`, a group of data that is
+        stored together. Waits while all pack buffers are being uploaded.
 
-        Frames that lie in a reused buffer are copied when this returns.
+        The chunks have been copied when this returns, so the caller may reuse their buffer.
         """
         rest = deque(frames)
         while rest:
@@ -108,8 +111,8 @@ class PackUploader:
         self._workers.join()
 
     def _pack_of(self, lane: str) -> _OpenPack:
-        """Return the lane's open pack, starting one if needed. The caller holds the lock, which is released
-        while waiting.
+        """Return the pack that is being filled for `lane` (a group of data that is stored together), starting
+        one if needed. The caller holds the lock, which is released while waiting for a buffer.
         """
         while lane not in self._open:
             if self._buffers.available:

@@ -44,7 +44,9 @@ def commit_safely(
 
 
 def add_commit_safely(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
-    """Call :meth:`Repository.add_commit` with the checks of :func:`commit_safely`."""
+    """Commit a snapshot that already has an id (:meth:`Repository.add_commit`), after checking that no prune
+    has removed what its manifests need.
+    """
     made = False
 
     def create() -> SnapshotRef | None:
@@ -63,8 +65,9 @@ def _create_safely(
     indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
 ) -> None:
-    """Check that the snapshot's data exists, then call `create`, which returns the snapshot if it made one.
-    If that took long, check again, and delete the commit on failure.
+    """Check that the snapshot's data exists, then call `create`, which writes the commit and returns the
+    snapshot if it made one. If that took so long that a prune may have deleted data, check again, and delete
+    the commit if the check fails.
     """
     loaded = index.loaded
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
@@ -97,10 +100,10 @@ def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[st
 
 
 def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
-    """Raise `PrunedMeanwhileError` unless all that the manifests need exists, and will stay for the shortest
-    grace period.
+    """Raise `PrunedMeanwhileError` unless all that the manifests need exists, and no prune can delete it
+    within `trash.SHORTEST_GRACE`.
 
-    Returns the time of the check, by `boot_clock`.
+    Returns the time of the check, in seconds since boot.
     """
     begun = trash.boot_clock()
     now = trash.store_clock(repository.backend)

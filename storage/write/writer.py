@@ -1,9 +1,9 @@
-"""Storing a tree: streams in, packs, an index and a manifest out.
+"""Storing a tree's files and process memories (streams) as packs, an index object and a manifest.
 
-    caller's thread   read a batch, find its chunks             (buffers from a pool)
-    worker threads    hash, ask the broker, compress what is ours
-                      append to the lane's pack, in stream order
-    uploader threads  hash and store full packs, and now and then an interim index
+    caller's thread   read a buffer of pages, find its chunks             (buffers from a pool)
+    worker threads    hash, ask the `ChunkBroker` which chunks we must store, compress those
+                      append them to the stream's open pack, in the order read
+    uploader threads  hash and store full packs, and now and then a provisional index of them
     finish            index, then manifest
 
 The data becomes a snapshot only when a commit names the manifest. A failure leaves unreferenced data, and the
@@ -58,11 +58,11 @@ class WriterSizes:
     read_unit: int = 8 << 20
     """Bytes that are read and chunked at once; whole pages."""
     pack_target: int = 32 << 20
-    """A pack is closed when its frames reach this many bytes."""
+    """The size in bytes of compressed chunks at which a pack is closed and uploaded."""
     pack_entries: int = 8192
     """A pack is closed at this many chunks, however small they are."""
     uploaders: int = 2
-    """Threads that store packs."""
+    """The number of threads that upload full packs."""
 
 
 @dataclass(frozen=True)
@@ -72,11 +72,13 @@ class WriteStats:
     seen_bytes: int = 0
     zero_bytes: int = 0
     known_bytes: int = 0
-    """Chunks that the repository already had."""
+    """The uncompressed size of the chunks that the repository already had."""
     peer_bytes: int = 0
-    """Chunks that another node stores in this operation, or that occurred earlier in this tree."""
+    """The uncompressed size of the chunks that another node stores in this operation, or that occurred
+    earlier in this tree.
+    """
     new_bytes: int = 0
-    """Chunks that this writer stored."""
+    """The uncompressed size of the chunks that this writer stored."""
     stored_bytes: int = 0
     """The compressed size of the chunks that this writer stored."""
     chunks: int = 0
@@ -97,14 +99,17 @@ class BufferCounts:
 
 
 _BATCHES_PER_THREAD = 4
-"""Read buffers per thread: one is processed, one is read, and two wait. More would stay unused."""
+"""The most buffers of pages for each thread that hashes and compresses: one is processed, one is being
+filled, and two wait. More would stay unused.
+"""
 
 
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """Divide `budget` bytes into read buffers and pack buffers, at least two of each. Reading gets half, or
-    as much as `threads` can use. The rest goes to packs, which queue up when the store is slow.
+    """Divide `budget` bytes into buffers for reading pages and buffers for packs, at least two of each.
+    Reading gets half, or as much as `threads` can use. The rest goes to packs, which queue up when the store
+    is slow.
 
-    A batch is counted twice, for what its chunks become when they are compressed.
+    A read buffer counts twice, to allow for the compressed copies of its chunks.
 
     :raises MemoryBudgetError: not even the minimum fits.
     """
@@ -127,7 +132,8 @@ class _QueuedBatch:
 
 
 class TreeWriter:
-    """Stores the streams of one tree. Use as a context manager, so that its threads end.
+    """Stores the files and process memories (streams) of one tree. Use as a context manager, so that its
+    threads end.
 
     The first error in any stage, a source's or the store's, stops everything. It is raised once,
     from whichever call is waiting or comes next; other calls raise `StoppedError` with it as the
@@ -146,15 +152,15 @@ class TreeWriter:
         worker_init: Callable[[], None] | None = None,
         sizes: WriterSizes | None = None,
     ) -> None:
-        """Start the threads.
+        """Check that the store is writable, and start the threads that compress and upload.
 
         :param threads: threads that hash and compress.
-        :param memory: bytes for buffers; the tables of extents (48 bytes per chunk) come on top.
-        :param progress: called after each batch, by one thread at a time, with ascending numbers.
-            It must be quick.
+        :param memory: bytes for buffers; the manifest's tables (48 bytes per chunk) come on top.
+        :param progress: called with the totals after each buffer of pages, by one thread at a time, with
+            ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
         :raises MemoryBudgetError: `memory` is too small.
-        :raises StoreError: the store can't be written to; later would be too late for a job.
+        :raises StoreError: the store can't be written to.
         """
         self._monitor = monitor = PipelineMonitor()
         self._backend = repository.backend.with_cancellation(monitor.failed)
@@ -229,15 +235,16 @@ class TreeWriter:
     def add_stream(
         self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0
     ) -> None:
-        """Read all of `source` and store it as stream `name`.
+        """Read all pages of `source`, a file or a process's memory, and store them under `name` in the tree's
+        manifest.
 
         Returns when the source has been read and its `finish` has returned: the source is no longer needed,
         though its last chunks are still being processed. May be called by several threads at the same time.
 
-        :param lane: streams of one lane are stored next to each other.
+        :param lane: a label; sources with the same label are stored next to each other in packs.
         :param size: bytes, for a file; None for memory.
-        :param begin: the share of the pages, 0 to 1, that is read last. Streams that have much in common
-            should begin at different places: each then stores a part of it, instead of one of them all.
+        :param begin: where reading begins, as a share of the pages from 0 to 1; it wraps around. Sources that
+            have much in common should begin at different places, so that they share the work of storing it.
         """
         with self._monitor.reporting():
             self._monitor.check()
@@ -323,8 +330,8 @@ class TreeWriter:
         return work
 
     def _process(self, found: ChunkedBuffer, compressor: Compressor) -> BatchResult:
-        """Hash the chunks of one batch, ask the broker which to store, and compress those. The resulting
-        frames may point into the batch's buffer.
+        """Hash the chunks in one buffer of pages, ask the `ChunkBroker` which of them this writer must store,
+        and compress those. The compressed data may point into that buffer.
         """
         key = self._repository.config.key
         chunks = found.chunks()
@@ -353,11 +360,12 @@ class TreeWriter:
         return BatchResult(found, b"".join(ids), frames)
 
     def _append(self, stream: StreamState, sequence: int, result: BatchResult) -> None:
-        """Put results in order and append their frames to packs.
+        """Append the compressed chunks of one buffer of pages (`result`) to packs, once all buffers read
+        before it from the same source are there.
 
-        `stream.appended` moves on only when a result's frames are in a pack, so one thread at a
-        time finds the next one; any other leaves its result to that thread. Results wait in
-        buffers of the pool, so there are never many.
+        The counter `stream.appended` moves on only when a buffer's chunks are in a pack, so one thread at a
+        time finds the next result; any other leaves its own to that thread. Each waiting result holds a
+        buffer of the pool, so there are never many.
         """
         with self._monitor.changed:
             stream.waiting[sequence] = result

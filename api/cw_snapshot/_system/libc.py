@@ -1,6 +1,7 @@
 """The C library, for system calls that Python does not wrap.
 
-Importing this module loads ctypes, so modules that every command imports do so late.
+Importing this module loads ctypes, which slows a command's start. So modules that every command loads import
+it only inside the functions that need it.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ import ctypes
 import os
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-"""Call its functions directly, and pass the result to :func:`check` where a failure is an error."""
+"""The C library, loaded with ctypes. Call its functions directly, and pass the result to :func:`check` where
+a failure is an error.
+"""
 
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
 _CLONE_FS = 0x200
 _PIDFD_GETFD = 438
-"""The same number on all architectures."""
+"""The system call number of pidfd_getfd(2), which is the same on all architectures."""
 
 
 def check(result: int, what: str = "") -> int:

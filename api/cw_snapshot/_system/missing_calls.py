@@ -1,6 +1,8 @@
-"""System calls that a Python built for glibc 2.17 lacks, whatever it runs on: conda's, and so the bundle's.
+"""Wrappers for memfd and pidfd system calls, which a Python built for glibc 2.17 lacks even on a newer
+system. conda's Python is one, and our self-contained bundle ships it.
 
-`cw_snapshot.errors` calls :func:`supply`, because every other package, and the API, imports that one.
+Importing `cw_snapshot.errors` installs them (:func:`supply`), because every other package, and the API,
+imports that one.
 """
 
 from __future__ import annotations
@@ -38,7 +40,9 @@ def _pidfd_send_signal(pidfd: int, sig: int, siginfo: None = None, flags: int = 
 
 
 def supply() -> None:
-    """Add them to `os`, `fcntl` and `signal` under their usual names, where they are missing."""
+    """Add `memfd_create`, `pidfd_open`, `pidfd_send_signal` and their constants to `os`, `fcntl` and
+    `signal`, if this Python was built without them.
+    """
     vars(os).setdefault("MFD_CLOEXEC", _MFD_CLOEXEC)
     vars(os).setdefault("MFD_ALLOW_SEALING", _MFD_ALLOW_SEALING)
     vars(fcntl).setdefault("F_ADD_SEALS", _F_ADD_SEALS)
