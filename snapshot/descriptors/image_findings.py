@@ -38,8 +38,8 @@ ROWS = {
     "bpf": table.BPF,
     "pidfd": table.PIDFD,
 }
-"""The table's row for each field that a `file_entry` can have set (images/fdinfo.proto). Where a field stands
-for several rows, none of them is refused.
+"""The descriptor type (a row of `table.py`) for each field that criu's `file_entry` message can have set
+(images/fdinfo.proto). Where a field covers several types, a take refuses none of them.
 """
 # criu/include/image.h
 _VMA_AIO = 1 << 13
@@ -47,7 +47,8 @@ _VMA_KNOWN = (1 << 17) - 1
 
 
 def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
-    """Return a warning for each descriptor or mapping in criu's images in `folder` that the table refuses.
+    """Return a warning for each descriptor or mapping in criu's images in `folder` whose type can't be
+    restored, according to `table.py`.
 
     :param forced: the codes of preflight's findings, which the user has accepted.
     """

@@ -25,8 +25,8 @@ _PIDFD_THREAD = os.O_EXCL
 
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Yield a refusal for each descriptor or mapping that the table refuses, unless it is closed
-    meanwhile.
+    """Yield a refusal for each descriptor or mapping of a running job whose type can't be restored, unless
+    the job closes it during the check.
     """
     for row, evidence in rows(facts):
         if row.refusal:
@@ -34,7 +34,9 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
-    """Yield the table's row for each descriptor and mapped object, with a text that identifies it."""
+    """Yield the type (a row of `table.py`) of each descriptor and mapping of these processes, with a text
+    that names it in messages.
+    """
     reader = _Classifier({one.member.pid for one in facts})
     for one in facts:
         pid = one.member.pid

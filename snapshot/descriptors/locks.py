@@ -111,8 +111,8 @@ def _refusal(what: str, file: str, who: str) -> Finding:
 
 
 def _is_taken(lock: JobFileLock, file: PathHandle) -> bool:
-    """Return whether another process holds a conflicting lock. A flock or lease can only be tested by
-    acquiring it for an instant.
+    """Return whether another process holds a lock on `file` that conflicts with the job's. A flock or lease
+    can only be tested by acquiring it for an instant.
     """
     if not (stat.S_ISREG(file.stat.st_mode) or stat.S_ISDIR(file.stat.st_mode)):
         return False  # opening a FIFO or device has effects

@@ -31,9 +31,11 @@ class NodeNeeds:
 
     locks: list[JobFileLock] = field(default_factory=list)
     special_files: list[dict[str, Any]] = field(default_factory=list)
-    """Devices and symbolic links: `path` and `mode`."""
+    """The character devices and symbolic links that the job has open, each as its `path` and `mode`."""
     deleted_in: list[str] = field(default_factory=list)
-    """The folders of deleted files."""
+    """The folders of the deleted files that the job still holds. They must be writable, because criu
+    recreates the files there.
+    """
     filled_fifos: list[str] = field(default_factory=list)
     """The FIFOs with unread bytes, which criu writes into them again."""
     abstract_names: list[str] = field(default_factory=list)
@@ -52,14 +54,16 @@ class NodeNeeds:
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
-    """Return the needs that a take has recorded. Fields that a later version adds are skipped."""
+    """Read from a tree's metadata what its descriptors and mappings need of a node. Fields that a later
+    version adds are skipped.
+    """
     data = metadata.get(KEY, {})
     known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
     return NodeNeeds(**{**known, "locks": [JobFileLock(**lock) for lock in data.get("locks", ())]})
 
 
 def from_images(folder: Path) -> NodeNeeds:
-    """Derive a tree's needs from criu's images in `folder`."""
+    """Derive from criu's images in `folder` what a tree's descriptors and mappings need of a node."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     needs = NodeNeeds(file_locks.from_images(folder))
     regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}

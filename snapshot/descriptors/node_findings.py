@@ -22,8 +22,8 @@ _ELSEWHERE = "or restore on another node"
 
 
 def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
-    """Yield a refusal for each need that this node does not meet, except for file locks (see :mod:`.locks`).
-    Call it in the job's network namespace.
+    """Yield a refusal for each thing that the tree's descriptors need and this node lacks, such as a device
+    or huge pages, except for file locks (see :mod:`.locks`). Call it in the job's network namespace.
     """
     for path, mode in ((one["path"], one["mode"]) for one in needs.special_files):
         if why := _difference(path, mode, root):

@@ -21,9 +21,11 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 _LINE = re.compile(r"^lock:.* POSIX +ADVISORY +(READ|WRITE) .* (\d+) (\d+|EOF)$", re.MULTILINE)
 _MAGIC = 0x54323616
-"""FILE_LOCKS_MAGIC (criu/include/magic.h)."""
+"""The magic number of criu's image of file locks (FILE_LOCKS_MAGIC, criu/include/magic.h)."""
 _POSIX = _REGULAR = 1
-"""criu's flag for a POSIX lock, and its type of a regular file's descriptor (images/fdinfo.proto)."""
+"""Two of criu's constants, both 1: the flag that marks a lock as POSIX, and the descriptor type of a regular
+file (images/fdinfo.proto).
+"""
 
 
 class LockLostError(CwError):

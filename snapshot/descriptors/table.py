@@ -16,16 +16,22 @@ from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature
 
 @dataclass(frozen=True, slots=True)
 class DescriptorType:
-    """One row of the table: either what a restore needs and the modules that handle it, or a refusal."""
+    """One type of descriptor or mapping, such as a pipe: either what a restore needs for it and the modules
+    that handle it, or why a take refuses it.
+    """
 
     name: str
     need: str = "nothing"
     checks: tuple[str, ...] = ()
     """The modules that handle this type, as paths below snapshot/."""
     refusal: Finding | None = None
-    """The finding to report for this type. The caller adds the evidence."""
+    """The finding with which a take refuses this type of descriptor; None if it is supported. The caller adds
+    which process and descriptor it is about.
+    """
     forcible: bool = False
-    """Whether a restore may still work, so that `take --force --stop` is allowed to end the job."""
+    """Whether a restore may work although a take refuses this type of descriptor. If so, `take --force
+    --stop` is allowed to end the job.
+    """
 
 
 TABLE: list[DescriptorType] = []
@@ -204,7 +210,7 @@ class DescriptorInfo:
     """What /proc shows of a descriptor or mapping. A field that could not be read is 0 or empty."""
 
     name: str
-    """The text of its link, or its name in /proc/PID/maps."""
+    """The target of a descriptor's link in /proc/PID/fd, or a mapping's name in /proc/PID/maps."""
     mode: int = 0
     device: int = 0
     """The device number (st_rdev), if it is a device file."""
@@ -269,7 +275,9 @@ PIDFD_NAMES = ("anon_inode:[pidfd]", "pidfd:[")
 
 
 def classify(seen: DescriptorInfo) -> DescriptorType:
-    """Return the table's row for a descriptor or mapping."""
+    """Return the type of a descriptor or mapping, which says what a restore needs for it or why it is
+    refused.
+    """
     name, kind = seen.name, stat.S_IFMT(seen.mode)
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]

@@ -31,9 +31,9 @@ class _ElfLayout:
 
     header_bytes: int
     segments: struct.Struct
-    """Unpacks the offset and number of the program headers from the ELF header."""
+    """The struct format that extracts the offset and number of the program headers from the ELF header."""
     segment: struct.Struct
-    """Unpacks type, offset and size in the file from a program header."""
+    """The struct format that extracts a segment's type, file offset and size from its program header."""
 
 
 _LAYOUTS = {

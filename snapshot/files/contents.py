@@ -24,7 +24,7 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Mapping, OpenDescriptor
 
 _READ_BYTES = 16 << 20
-"""Bytes read between two deadline checks; takes 10 ms."""
+"""How many bytes of a file are read between two checks of the deadline. Reading them takes 10 ms."""
 _ZEROS = bytes(1 << 20)
 
 Part = tuple[int, bytes | memoryview]
@@ -52,9 +52,10 @@ class FileContents:
     ) -> FileContents:
         """Read the first `size` bytes of a file.
 
-        :param in_time: called periodically; raises when it takes too long.
+        :param in_time: called periodically; raises when the reading has taken too long.
         :param spend: called with the size of each piece before it is read; raises when that is too much.
-        :param buffer: holds as much of the file as it has room for, at the same offsets.
+        :param buffer: preallocated memory to read into, at the file's own offsets; what does not fit is
+            allocated.
         """
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
@@ -165,7 +166,7 @@ class TmpfsFile:
     """A file on a tmpfs that is not deleted, and that a process has open or mapped for writing."""
 
     identity: tuple[int, int]
-    """Device and inode."""
+    """The file's device and inode number."""
     where: str
     """How the process holds the file, for messages: `fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
     size: int

@@ -29,14 +29,16 @@ _LOCK_FILE_BYTES = 128
 
 
 def _lock_tables(path: str) -> list[str]:
-    """Return the paths at which SQLite and LMDB keep the table of a data file's readers."""
+    """Return the paths at which SQLite or LMDB would keep the shared-memory file that lists a database's
+    readers, such as `PATH-shm`.
+    """
     beside = [join(dirname(path), "lock.mdb")] if basename(path) == "data.mdb" else []
     return [f"{path}-shm", f"{path}-lock", *beside]
 
 
 def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection[str]) -> bool:
-    """Return whether the job maps and locks a file as the table of readers of another one that it
-    has open.
+    """Return whether a file is the one in which SQLite or LMDB lists a database's readers: the job has it
+    mapped and locked, and has the database open.
     """
     path = record.path
     candidates = (path.rpartition("-")[0], join(dirname(path), "data.mdb"))
@@ -48,7 +50,9 @@ def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection
 
 
 def has_companion(path: str, paths: Collection[str], locked: Collection[str]) -> bool:
-    """Return whether it is a data file whose journal or lock table is open too, or such a journal."""
+    """Return whether `path` is a database whose SQLite journal the job has open, or whose table of readers
+    (`-shm`, `lock.mdb`) it has locked; or is itself such a journal.
+    """
     return (
         (path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths)
         or any(path + end in paths for end in _SQLITE_COMPANIONS)
@@ -57,9 +61,11 @@ def has_companion(path: str, paths: Collection[str], locked: Collection[str]) ->
 
 
 def has_database_name(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
-    """Return whether a file has a database's name, and the job's locks don't contradict that.
+    """Return whether a file's name marks it as part of a database. A common name such as `*.db` counts only
+    if the job has locked a file in that folder.
 
-    :param locked: None if the locks are not known.
+    :param locked: the paths that the job has locked; None if they are not known, and then the name alone
+        decides.
     """
     folder = dirname(path)
     if _SERVER_FILE.search(path):
@@ -86,7 +92,7 @@ def is_written(record: FileRecord, files: Iterable[FileRecord], began: float) ->
     what they only read.
 
     :param files: all the job's files.
-    :param began: in seconds since 1970.
+    :param began: when the job started, in seconds since 1970.
     """
     changed = [record]
     if is_manifest(record.path):

@@ -39,15 +39,19 @@ class FileKind(Enum):
     TEMPORARY = auto()
     """Written under a temporary name, to be renamed over a good file: it must be exact to the byte."""
     IN_TEMPORARY_FOLDER = auto()
-    """Its folder has a temporary name and will be renamed, so it must also match the files there that the job
-    has closed.
+    """A file in a folder that has a temporary name and will be renamed, such as an unfinished checkpoint. It
+    is valid only together with the files there that the job has already closed.
     """
     DATABASE = auto()
-    """Part of a structure that the job also caches in memory, and that may span files it has closed."""
+    """A file of a database. It must match what the job caches in memory, and the database's other files,
+    which the job may have closed.
+    """
     IDLE_SQLITE = auto()
     """A SQLite database with no journal open and no lock. SQLite notices changes between transactions."""
     LOCK_TABLE = auto()
-    """The table of a database's readers. It holds no data, and its first user initializes it."""
+    """The shared-memory file in which SQLite or LMDB lists a database's readers. It holds no data, and the
+    first process to open the database initializes it.
+    """
 
 
 def kind_of(
@@ -59,13 +63,15 @@ def kind_of(
     hdf5: bool = False,
     locked: Collection[str] | None = None,
 ) -> FileKind:
-    """Classify a file, given its primary record (see :func:`.records.primary_record`).
+    """Classify a job's file as a log, a database, a temporary file and so on. If it is open several times,
+    `record` must be the result of :func:`.records.primary_record`.
 
     :param paths: the paths of all the job's files.
-    :param outputs: where the root's stdout and stderr go.
+    :param outputs: where the root process's stdout and stderr go.
     :param sqlite: it begins with :data:`SQLITE_MAGIC`.
-    :param hdf5: it begins with :data:`HDF5_MAGIC`. Its library locks it, but it is output, and one file.
-    :param locked: the paths of those that the job has locked; None if that is not known.
+    :param hdf5: it begins with :data:`HDF5_MAGIC`. HDF5 locks its files, but they are self-contained output,
+        not databases.
+    :param locked: the paths of the files that the job has locked; None if that is not known.
     """
     path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()
     if not record.writable:

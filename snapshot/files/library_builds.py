@@ -1,10 +1,10 @@
-"""Keeps the builds of our libraries in the standby folder, which containers mount
+"""Keeps the builds of our NCCL and RDMA libraries in the node's folder of cw-standby, which containers mount
 (docs/internals/standby.md).
 
 All containers of a node load them, and snapshots add to them. So a build is named after its content, never
-changes, and stays only while somebody needs it. The lock and the claims are in the state directory: a
-container's root could hold a lock in the folder. If it was mounted writable, that root could also plant links
-there, so nothing below it is written or deleted through one.
+changes, and stays only while somebody needs it. Our lock, and the records of who uses which build, are in the
+state directory: a container's root could hold a lock in the folder. If it was mounted writable, that root
+could also plant links there, so nothing below it is written or deleted through one.
 """
 
 from __future__ import annotations
@@ -34,9 +34,13 @@ LIBRARIES = (
 BUILDS, CURRENT = "builds", "current"
 NAME = "[0-9a-f]{64}"
 MAX_BUILD_BYTES = 64 << 20
-"""The size limit of one build; five times the size of ours."""
+"""The size limit of one build of our NCCL and RDMA libraries, all files together; five times their present
+size.
+"""
 MAX_BUILDS_PER_OWNER = 8
-"""How many builds one owner's snapshots may have added to a node at a time."""
+"""How many different builds of our NCCL and RDMA libraries the restores of one owner's snapshots may have
+installed on a node at a time.
+"""
 _AGENT, _STAGING = "agent", ".draft"
 
 
@@ -51,7 +55,9 @@ class TooManyBuildsError(CwError):
 
 
 def build_name(files: Mapping[str, bytes]) -> str:
-    """Return the name of the build that has exactly these files: a hash of their names and contents."""
+    """Return the name for a build of our libraries that consists of these files: a hash of their names and
+    contents.
+    """
     lines = (f"{name} {blake3(data).hexdigest()}\n" for name, data in sorted(files.items()))
     return blake3("".join(lines).encode()).hexdigest()
 
@@ -73,7 +79,9 @@ def _link(path: Path, target: str) -> None:
 
 @contextmanager
 def _real_folder(path: Path) -> Iterator[Path]:
-    """Make a folder, in place of a link if need be, and yield a name for it that nobody can redirect."""
+    """Create a folder, replacing a symbolic link of that name, and yield a path to it through /proc/self/fd,
+    which no later link or rename can redirect.
+    """
     if path.is_symlink():
         path.unlink()
     path.mkdir(exist_ok=True)
@@ -86,9 +94,11 @@ def _real_folder(path: Path) -> Iterator[Path]:
 
 
 class LibraryBuilds:
-    """The library builds in one standby folder, and the claims by which running processes keep them there.
+    """The builds of our NCCL and RDMA libraries in one folder of cw-standby, which containers mount. A build
+    stays there as long as a running process has a claim on it.
 
-    :param records: holds the link `folder`, the lock, and a file `BUILD.CLAIMANT` for each claim.
+    :param records: a private folder with a link (`folder`) to the mounted one, the lock, and a file
+        `BUILD.CLAIMANT` for each claim.
     """
 
     def __init__(self, records: Path) -> None:
@@ -98,10 +108,10 @@ class LibraryBuilds:
 
     @classmethod
     def publish(cls, registry: Path, folder: Path, installed: Path) -> None:
-        """Make the `installed` libraries the current build, and remove unused builds. An agent calls this
-        when it starts.
+        """Copy our NCCL and RDMA libraries from `installed` into `folder`, which containers mount, as the
+        build that new jobs load; remove unused builds. An agent calls this when it starts.
 
-        :param registry: a private folder, with the records of all standby folders.
+        :param registry: a private folder, which records for each mounted folder who uses its builds.
         """
         folder = folder.resolve()
         records = registry / blake3(os.fsencode(folder)).hexdigest(8)
@@ -114,8 +124,8 @@ class LibraryBuilds:
 
     @classmethod
     def mounted_at(cls, registry: Path | None, path: str | Path, root: ContainerRoot) -> LibraryBuilds | None:
-        """Return the builds of the standby folder that a container has mounted at `path`; None if no agent
-        has published that folder.
+        """Return the builds of our libraries in the host folder that a container has mounted at `path`; None
+        if no agent has installed any there.
         """
         for link in registry.glob("*/folder") if registry else ():
             with suppress(OSError):
@@ -128,18 +138,23 @@ class LibraryBuilds:
 
     @property
     def current(self) -> str:
-        """The name of the agent's own build."""
+        """The name (a content hash) of the build of our NCCL and RDMA libraries that the agent installed when
+        it started. New jobs load this one.
+        """
         return str((self._builds / CURRENT).readlink())
 
     def claim_current(self, pid: int) -> str:
-        """Keep the agent's own build from being removed while process `pid` lives, and return its name."""
+        """Keep the build of our NCCL and RDMA libraries that the agent installed from being removed while
+        process `pid` lives, and return the build's name.
+        """
         with self._locked() as builds:
             self._claim(build := self.current, pid)
             self._remove_unused(builds)
         return build
 
     def claim(self, build: str, pid: int, owner: str, files: Mapping[str, bytes] | None = None) -> bool:
-        """Keep a build from being removed while process `pid` lives, and return whether the build exists.
+        """Keep a build of our NCCL and RDMA libraries from being removed while process `pid` lives, and
+        return whether the build exists.
 
         :param files: create the build from these, if they hash to its name.
         :raises TooManyBuildsError: the owner has reached the limit of builds.
@@ -159,7 +174,9 @@ class LibraryBuilds:
 
     @contextmanager
     def _locked(self) -> Iterator[Path]:
-        """Lock the builds against other writers, and yield their folder."""
+        """Take the lock that serializes adding and removing builds of our libraries, and yield the folder
+        that has them.
+        """
         with (self._records / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             with _real_folder(self._builds) as builds:

@@ -14,7 +14,9 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 KEY = "locked_files"
-"""The key of the result of :func:`locked_paths` in a tree's metadata. Older snapshots lack it."""
+"""The key in a tree's metadata for the paths of the files that the job had locked. Older snapshots
+lack it.
+"""
 FLOCK = struct.Struct("hhqqi4x")
 """struct flock (fcntl(2)): type, whence, start, length, pid."""
 
@@ -33,8 +35,8 @@ def locked_paths(folder: Path, files: Iterable[FileRecord]) -> list[str]:
 
 
 def is_locked(path: str, root: Root) -> bool:
-    """Return whether a process has locked any byte of a regular file, as every user of a lock table does.
-    True if that can't be found out.
+    """Return whether a process has locked any byte of a regular file, as SQLite and LMDB do with the file
+    that lists a database's readers. True if that can't be found out.
     """
     try:
         with open_path(path, root) as file:

@@ -14,7 +14,7 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 
 VOLATILE = ("/tmp", "/run", "/dev/shm")
-"""The contents of these folders are gone after a reboot, and missing on every other node."""
+"""The folders whose contents are gone after a reboot, and missing on every other node."""
 KERNEL_FS_PREFIXES = ("/proc/", "/sys/")
 """The kernel generates the files below these folders when they are read, so a snapshot never stores them."""
 OLD_COPIES = "old-libraries"
@@ -49,22 +49,28 @@ class FileRecord:
     mtime_ns: int = 0
     dev: int = 0
     ino: int = 0
-    """With `dev`, identifies the file that the job had in the pause; 0 if it was not inspected then."""
+    """The inode number that the file had in the pause; 0 if it was not inspected then. With `dev`, it
+    identifies the file.
+    """
     build_id: str = ""
     digest: str = ""
     """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
     sampled: bool = False
-    """The digest covers samples of the file only."""
+    """Whether the file's hash (`digest`) covers only evenly spaced samples of it, not every byte."""
     mapped: bool = False
     """Some process of the job has it mapped shared and writable."""
     carried: str = ""
-    """The name of the snapshot's stream that has the file's contents; empty if they are not stored."""
+    """The name under which the snapshot stores a copy of the file's contents, such as `file/3`; empty if it
+    has no copy.
+    """
     settled: bool = False
-    """The job writes it :attr:`in_place`, and any change after the snapshot will show in its mtime."""
+    """For a file whose existing bytes the job may overwrite: whether any change after the snapshot is sure to
+    show in its mtime.
+    """
 
     @property
     def writable(self) -> bool:
-        """Whether the job can change it through this record or a mapping."""
+        """Whether the job has the file open for writing, or mapped shared and writable."""
         return self.mapped or self.flags & images.O_ACCMODE != os.O_RDONLY
 
     @property
@@ -73,8 +79,8 @@ class FileRecord:
 
     @property
     def is_own_binary(self) -> bool:
-        """Whether it is cw-ranks or one of our libraries. Every installation has another build of these, so
-        snapshots store them.
+        """Whether it is cw-ranks (our launcher of ranks) or one of our NCCL and RDMA libraries. Every
+        installation has another build of these, so snapshots store them.
         """
         name = self.path.rpartition("/native/")[2]
         return name in _OWN_BINARIES and not (self.writable or self.uid or self.mode & 0o6000)
@@ -86,15 +92,17 @@ class FileRecord:
 
     @property
     def in_place(self) -> bool:
-        """Whether the job must be expected to change bytes that it has written. The offset of a file that is
-        also open for reading says nothing: pwrite does not move it."""
+        """Whether the job may overwrite existing bytes of the file, and not just append. For a file that is
+        also open for reading, an offset at its end proves nothing: pwrite does not move it.
+        """
         only_appends = self.sequential and (self.append or self.flags & images.O_ACCMODE == os.O_WRONLY)
         return self.writable and not only_appends
 
     @property
     def mtime_is_reliable(self) -> bool:
-        """Whether an unchanged mtime means unchanged bytes (see :mod:`.take.mtimes`). Older versions made a
-        digest, and set `settled` only for mapped files.
+        """Whether an unchanged mtime means unchanged bytes (see :mod:`.take.mtimes`). For a file that is not
+        mapped, a recorded hash counts as proof of that, because older versions set the flag `settled` only
+        for mapped files.
         """
         return self.settled or not self.in_place or bool(self.digest and not self.mapped)
 
@@ -172,7 +180,7 @@ def path_under(root: Path, path: str) -> Path:
 
 
 def is_volatile(path: str) -> bool:
-    """Return whether a path is below one of :data:`VOLATILE`, so that a restore may have to recreate it."""
+    """Return whether a path is below /tmp, /run or /dev/shm, so that a restore may have to recreate it."""
     return any(path.startswith(f"{top}/") for top in VOLATILE) and not OLD_COPY.fullmatch(path)
 
 
@@ -185,11 +193,12 @@ def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
 
 
 def primary_record(group: Sequence[FileRecord]) -> FileRecord:
-    """Return the record that decides what happens to a file that is open several times.
+    """Of the records of a file that the job has opened several times, return the one that decides how the
+    file is stored and restored.
 
-    Random writers rank first, then appenders, then readers. A writer at the file's end counts as
-    :attr:`~FileRecord.in_place` if another record reads or writes in place. It is then returned with the
-    access mode O_ACCMODE, which distinguishes it from O_RDWR.
+    Writers without O_APPEND rank first, then those with it, then readers. A writer at the file's end counts
+    as overwriting the file if another record reads or overwrites it. It is then returned with the access mode
+    O_ACCMODE, which distinguishes it from O_RDWR.
     """
     first = max(group, key=lambda r: (r.writable, not r.append, r.sequential))
     if first.writable and not (first.in_place or first.append):
@@ -199,5 +208,7 @@ def primary_record(group: Sequence[FileRecord]) -> FileRecord:
 
 
 def primary_records(found: Iterable[FileRecord]) -> list[FileRecord]:
-    """Return the :func:`primary_record` of each file."""
+    """Return one record for each file: of a file that is open several times, the one that decides how it is
+    stored and restored (see :func:`primary_record`).
+    """
     return [primary_record(group) for group in group_by_path(found).values()]

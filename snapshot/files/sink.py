@@ -1,4 +1,4 @@
-"""Writes the pieces of a snapshot's stream into a file."""
+"""Writes data that is fetched from a snapshot into a file, each piece at its offset."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from cw_snapshot.snapshot.kernel.vm_io import MOST_PARTS, Buffer, Piece
 
 
 class FileSink:
-    """A file that accepts the bytes of a stream, in any order (a PageSink).
+    """A file into which data from a snapshot is written, at any offsets and in any order. It has the
+    interface of a PageSink, which receives restored memory pages.
 
     :param target: the path of a new file, or the descriptor of an empty one, which the caller still owns.
     """
@@ -35,8 +36,9 @@ class FileSink:
 
 
 def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
-    """Write ascending pieces at their offsets. Uses as few calls as possible, because two threads that write
-    to one file contend on every call."""
+    """Write (offset, bytes) pairs, sorted by offset, to a file. Uses as few system calls as possible, because
+    two threads that write to one file contend on every call.
+    """
     begin = end = 0
     parts: list[Buffer] = []
     for offset, data in pieces:
@@ -51,7 +53,7 @@ def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
 
 
 def write_parts(descriptor: int, offset: int, parts: Sequence[Buffer]) -> None:
-    """Write `parts` consecutively, starting at `offset`."""
+    """Write the buffers in `parts` to a file one after another, starting at `offset`."""
     left = [memoryview(part) for part in parts]
     first = 0
     while first < len(left):

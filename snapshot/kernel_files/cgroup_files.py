@@ -14,7 +14,9 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import Hierarchy
 
 TOP = -1
-"""The value of :attr:`CgroupFile.up` for the top of the hierarchy, however deep the job's group is."""
+"""The value of :attr:`CgroupFile.up` (levels above the job's cgroup) that means the root of the hierarchy,
+however deep the job's cgroup is.
+"""
 
 _RENAMED = {
     "memory.current": "memory.usage_in_bytes",
@@ -31,7 +33,7 @@ _V1_UNLIMITED = (1 << 63) - procfs.PAGE_SIZE
 _PERIOD = "100000"
 
 ReadText = Callable[[Path], str | None]
-"""Returns a file's text, or None if there is no such file."""
+"""A callback that returns a file's text, or None if there is no such file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,9 @@ class CgroupFile:
     :data:`TOP`.
     """
     name: str
-    """The file's path relative to that group's folder."""
+    """The file's path relative to the folder of its cgroup, such as `memory.max`; empty for that folder
+    itself.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +61,9 @@ class CgroupView:
     """The contents of /proc/PID/cgroup of each process."""
 
     def folders(self, controller: str, version: int) -> list[Path]:
-        """Return the folders of the first process's group and its ancestors."""
+        """Return the folders of the first process's cgroup and of its ancestors, for one controller and
+        cgroup version.
+        """
         mounted = [h for h in self.mounted if h.version == version]
         return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
 
@@ -101,7 +107,9 @@ def of_processes(pids: Iterable[int]) -> CgroupView:
 
 
 def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
-    """Yield the paths at which `groups` may have a file with the same meaning, the best first."""
+    """Yield the paths at which the restored job's cgroups (`groups`) may have the counterpart of a cgroup
+    file that the job had open, the best first.
+    """
     folders = _from_level(file, groups.folders(file.controller, file.version))
     # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
     yield from (folder / file.name for folder in folders[: None if file.name in _LIMITS else 1])
@@ -112,8 +120,8 @@ def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
 
 
 def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | None:
-    """Return the text that a CPU or memory limit file would have in `groups`, which lacks it; None for other
-    files.
+    """Return the text that a CPU or memory limit file, such as `cpu.max`, would have in the restored job's
+    cgroups (`groups`), which lack that file; None for other files.
     """
     if (form := _LIMITS.get(file.name)) is None:
         return None

@@ -17,10 +17,11 @@ from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupView
 
 
 class LocalKernelView:
-    """Implements :class:`.rules.KernelView` for this node. Use it in the job's network namespace.
+    """Looks up files of /proc and /sys on this node as the restored job will see them; it implements
+    :class:`.rules.KernelView`. Use it in the job's network namespace.
 
     :param owner: the uid of a job that is in no container.
-    :param member: a process of the groups that the job will be in, unless `root` is a container's.
+    :param member: the pid of a process in the cgroups that the job will be in; ignored for a container.
     """
 
     def __init__(self, root: Root, owner: int, member: int) -> None:

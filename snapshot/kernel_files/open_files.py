@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.kernel_files.cgroup_files import CgroupFile, CgroupView, of_processes
 
 KEY = "kernel_files"
-"""The key of the list of :class:`KernelFile` in a tree's metadata."""
+"""The key in a tree's metadata for the list of the files of /proc and /sys that the job holds."""
 
 TASK_PATH = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
 """Matches a path below /proc/PID. Its groups are the pid, the thread's id if any, and the rest of
@@ -48,8 +48,8 @@ class KernelFile:
     writes: bool = False
     folder: bool = False
     pinned: bool = False
-    """Whether more than a descriptor refers to it: it is mapped, in an epoll set, in flight, or a working
-    directory.
+    """Whether the job holds the file by more than a plain descriptor: it is mapped, in an epoll set, in
+    flight on a unix socket, or a working directory.
     """
     watch: bool = False
     denied: bool = False
@@ -193,7 +193,9 @@ def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
-    """Read the recorded files from a tree's metadata. Snapshots of older releases have none."""
+    """Read the job's files of /proc and /sys from a tree's metadata. Snapshots of older releases
+    have none.
+    """
     return [
         KernelFile(
             **one

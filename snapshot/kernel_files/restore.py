@@ -53,7 +53,9 @@ _REFUSALS = {
 _PROCFS = 2
 """criu's remap type for a file of an exited process (criu/images/remap-file-path.proto)."""
 _REMAP_HEAD = bytes.fromhex("19435654 54391359")
-"""criu/include/magic.h: IMG_COMMON_MAGIC, REMAP_FPATH_MAGIC."""
+"""The first bytes of criu's image remap-fpath.img: IMG_COMMON_MAGIC and REMAP_FPATH_MAGIC
+(criu/include/magic.h).
+"""
 _NO_TASK = "/proc/0"
 
 
@@ -69,8 +71,8 @@ class KernelFileNotOpenedError(CwError):
 
 
 def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
-    """Return a refusal for each file that can't be restored. A watch causes none: the job sees a deletion
-    instead.
+    """Return a refusal for each file of /proc or /sys that can't be restored. A file that is only watched
+    with inotify causes none: the job sees a deletion instead.
     """
     lines = {
         (d.act, f"{d.held.path}: {d.text}"): None
@@ -88,7 +90,7 @@ class RestoredKernelFiles:
     first two in the job's network namespace.
 
     :param root, owner: the job's root folder, and its owner's uid.
-    :param trust: as for :func:`.rules.decide`.
+    :param trust: `restore --trust`: the job may keep files that only root could open for it.
     """
 
     def __init__(self, metadata: Mapping[str, Any], root: Root, owner: int, *, trust: bool) -> None:
@@ -96,17 +98,19 @@ class RestoredKernelFiles:
         self._node = LocalKernelView(root, owner, os.getpid())
         self._trust = trust
         self.deferred: dict[int, list[str]] = defaultdict(list)
-        """The files that each process must open itself, as arguments of cw-reopen, by its pid in
-        the images.
+        """The files of /proc and /sys that each restored process must open itself, by its pid in criu's
+        images. They are kept as arguments for cw-reopen, our program that makes it do so.
         """
 
     def plan(self) -> list[Finding]:
-        """Return the refusals that follow from the snapshot's metadata. Nothing is changed."""
+        """Return a refusal for each file of /proc or /sys in the snapshot's metadata that can't be restored
+        on this node. Nothing is changed.
+        """
         return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
 
     def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
-        """Edit criu's images for this node, and return the refusals that follow from the images, whatever the
-        metadata said.
+        """Point the files of /proc and /sys in criu's images at their counterparts on this node. Returns a
+        refusal for each that can't be restored, judged by the images and not by the metadata.
         """
         found, decisions = KernelFileImages(folder), []
         groups = {held.path: held.group for held in self._recorded}
@@ -144,8 +148,8 @@ class RestoredKernelFiles:
         reg.name, reg.flags, reg.pos = os.devnull, os.O_RDONLY, 0
 
     def reopen(self, stopped: Tree, limit: timedelta) -> None:
-        """Make the restored processes open the :attr:`deferred` files. Call it when criu has detached and
-        left them stopped.
+        """Make the restored processes open the files of /proc and /sys that criu could not, or must not, open
+        for them. Call it when criu has detached and left them stopped.
         """
         pids = {member.ns_pid: member.pid for member in stopped.members}
         for ns_pid, words in self.deferred.items():
@@ -161,8 +165,8 @@ class RestoredKernelFiles:
 
 
 def for_plain_criu(folder: Path) -> list[KernelFile]:
-    """Make the edits to the images that do not depend on the node, for an export. Returns the files that criu
-    will open.
+    """Adapt the files of /proc and /sys in criu's images for an export to plain criu, making only the edits
+    that do not depend on the node. Returns the files that criu will open.
     """
     _store(folder, found := KernelFileImages(folder))
     return [held for _, held in found.files if held.kind is not KernelFileKind.ENDED]

@@ -18,8 +18,8 @@ _UNPRIVILEGED_FILE = re.compile(
     r"/sys/(?!kernel/(debug|tracing|security)/|.*/config$).*"
     r"|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|vmstat|diskstats|pressure/\w+)"
 )
-"""Like :data:`UNPRIVILEGED_TASK_FILE`, matches files that read the same whoever opened them. Other files keep
-their opener's rights.
+"""Matches the node-wide files of /proc and /sys that read the same whoever opened them, so that criu may open
+them as root. Other files keep their opener's rights.
 """
 _CLASS_DEVICE = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|drm)/([^/]+)(/.*|)")
 """Matches the devices that programs know by their name in /sys/class. Their path below /sys/devices differs
@@ -30,13 +30,17 @@ _NOT_DUMPABLE = "its process has stopped being dumpable, so the job could not op
 
 class KernelFileAction(Enum):
     OPEN = auto()
-    """criu opens it, as root."""
+    """criu opens the file for the job, as root."""
     REOPEN = auto()
-    """The job's process opens it, before it runs."""
+    """The restored process is made to open the file itself, with its own rights, before it resumes."""
     CONSTANT = auto()
-    """The process gets a file with a fixed text."""
+    """This node lacks the cgroup limit file, so the process gets a substitute with the present limit as a
+    fixed text.
+    """
     END = auto()
-    """It becomes a file of a process that has exited."""
+    """The file belonged to a task that has exited or is outside the job; it is restored as a /proc file of an
+    exited process.
+    """
     CONSENT = auto()
     """Only root could open it for the job, so the restore needs `--trust`."""
     REFUSE = auto()
@@ -48,7 +52,9 @@ class KernelFileDecision:
     act: KernelFileAction
     path: str = ""
     text: str = ""
-    """The file's fixed text for CONSTANT, or the reason for CONSENT and REFUSE."""
+    """The contents of the substitute that the job gets for a missing cgroup file (CONSTANT), or why the file
+    needs `--trust` (CONSENT) or is refused (REFUSE).
+    """
 
 
 class KernelView(Protocol):

@@ -1,4 +1,6 @@
 """The default of the setting `library_copies`. Every command imports it, so it imports nothing."""
 
 BUDGET = 512 << 20
-"""Bytes of one tree's copies, unless the user says otherwise. A locale-archive may have 220 MiB."""
+"""The default limit, in bytes, on the copies of mapped libraries that a snapshot stores for one tree. A
+locale-archive alone may have 220 MiB.
+"""

@@ -29,8 +29,8 @@ _Version = tuple[str, int, str, int, int]
 
 
 def _version(record: FileRecord) -> _Version:
-    """Return a key that distinguishes a file in a migration's final skeleton from another that the pre-copy
-    had at the same path.
+    """Return a key for one version of a library: its path, size, build-id, inode and mtime. In a migration,
+    the file at a path may change between the pre-copy and the pause.
     """
     return record.path, record.size, record.build_id, record.ino, record.mtime_ns
 
@@ -43,8 +43,8 @@ def original_path(record: FileRecord) -> str:
 
 
 def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
-    """Return whether a library's package is not installed, or not mounted. The job would soon miss more of it
-    than a copy can replace.
+    """Return whether a library's whole folder is missing on this node, so that its package is not installed
+    or not mounted. A copy of the library would not help: the job would soon need the package's other files.
     """
     return original_path(record) == record.path and folder_gone(record.path, root)
 
@@ -64,13 +64,15 @@ class LibraryCopies:
         self._supplied = False
 
     def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
-        """Note which copies come with a skeleton. Those of an earlier skeleton stay available."""
+        """Note which libraries a tree's metadata lists as copied. A migration calls this more than once, and
+        the copies of earlier calls stay available.
+        """
         copies = metadata.get(KEY, {})
         self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
 
     def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
-        """Return the decisions, using the snapshot's copy of a library wherever that avoids a refusal. No
-        file is changed.
+        """Return a restore's decisions about the job's files, using the snapshot's copy of a library wherever
+        that avoids a refusal. No file is changed.
         """
         return [self._substitute(decision) for decision in decisions]
 
@@ -104,7 +106,9 @@ class LibraryCopies:
     def write_copies(
         self, decisions: Sequence[FileDecision], write_stored: WriteStoredFile, images: Path
     ) -> None:
-        """Write the copies that are not there yet, and put their names into criu's images."""
+        """Write the snapshot's copies of the libraries that the job needs into the incarnation's folder,
+        unless they are there already, and point criu's images at them.
+        """
         edits = {}
         for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
             if (version := _version(record)) not in self._made:
@@ -124,7 +128,7 @@ class LibraryCopies:
         edit_images(images, edits)
 
     def remove(self) -> None:
-        """Delete the copies, because the job will not run."""
+        """Delete the library copies that this restore has written, because the job will not run."""
         if self._supplied:
             shutil.rmtree(self._folder, ignore_errors=True)
 

@@ -15,11 +15,11 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
 _OWN_FILE_BYTES = 4 << 20
 _OWN_TOTAL_BYTES = 32 << 20
-"""The limit on libraries that belong to no system package. A Python environment has gigabytes of them, and
-patching a node leaves it alone.
+"""The limit on the total size of the copied libraries that belong to no system package. A Python environment
+has gigabytes of them, and patching a node leaves it alone.
 """
 _MAX_FILES = 512
-"""The limit on the number of copies. Each costs a descriptor until it is stored."""
+"""The limit on the number of libraries that a snapshot copies. Each costs a descriptor until it is stored."""
 
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
 _DRIVER = re.compile(
@@ -49,8 +49,8 @@ def is_system(path: str) -> bool:
 
 
 def is_driver(path: str) -> bool:
-    """Return whether it is part of the GPU driver or of rdma-core, which must fit the node's kernel and
-    devices.
+    """Return whether a library is part of the GPU driver or of rdma-core, which must fit the node's kernel
+    and devices.
     """
     return bool(_DRIVER.fullmatch(path)) or is_driver_file(path)
 

@@ -26,7 +26,9 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.libraries.selection import MappedLibrary, choose, is_system
 
 KEY = "library_copies"
-"""The key in a tree's metadata for the stream name of each copy, by the library's path."""
+"""The key in a tree's metadata that maps each copied library's path to the name under which the snapshot
+stores it.
+"""
 
 
 class LibrarySource:
@@ -80,7 +82,7 @@ class TakenLibraries:
     def open(
         self, folder: Path, members: Iterable[TreeProcess], records: Sequence[FileRecord], budget: int
     ) -> dict[str, LibrarySource]:
-        """Choose and open the libraries to store, and return them by stream name.
+        """Choose and open the libraries to store, and return them by the name that each gets in the snapshot.
 
         :param folder: criu's images.
         """
@@ -104,7 +106,9 @@ class TakenLibraries:
 
     @property
     def copied(self) -> dict[str, str]:
-        """The stream name of each library that has been read intact, by path."""
+        """The name in the snapshot of each library that was read whole and did not change meanwhile, by the
+        library's path.
+        """
         return {path: stream for path, (stream, source) in self._opened.items() if source.intact}
 
     def metadata(self) -> dict[str, Any]:
@@ -136,9 +140,9 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
 
 
 def is_old_copy(path: str) -> bool:
-    """Return whether a restore created this file. Both the copies' folder and its parent must be private to
-    root: anybody can give a folder that name, and may be able to rename one of root's, but not inside another
-    of root's.
+    """Return whether a file is a library copy that an earlier restore wrote into an `old-libraries` folder.
+    Both that folder and its parent must be private to root: anybody can give a folder that name, and may be
+    able to rename one of root's, but not inside another of root's.
     """
     with suppress(OSError):
         if match := OLD_COPY.fullmatch(path):

@@ -1,4 +1,5 @@
-"""Finds the running containers of the runtimes that root runs, through their monitor processes.
+"""Finds the running containers of root's runtimes, through the process that monitors each: conmon, or
+containerd's shim.
 
 A monitor (conmon, containerd's shim) is the parent of a container's first process, and knows its OCI bundle.
 So we need no default path or socket, and from a pod with `hostPID` we read the host's files through the
@@ -39,23 +40,25 @@ class RuntimeMonitor:
 
     pid: int
     options: dict[str, str]
-    """Each word of its command line, with the word after it."""
+    """The command-line options of conmon or the shim: each word, mapped to the word after it."""
 
     @property
     def root(self) -> Path:
-        """The path through which we reach the monitor's root folder."""
+        """The path through which we reach the root folder of conmon or the shim, which may be in another
+        mount namespace than ours.
+        """
         ours = procfs.namespace(self.pid, "mnt") == procfs.namespace(os.getpid(), "mnt")
         return Path("/") if ours else PROC / str(self.pid) / "root"
 
     def resolve(self, path: str | Path) -> str:
-        """Resolve the symbolic links in a path as the monitor sees it. Unresolved, they could lead out of
-        :attr:`root`.
+        """Resolve the symbolic links in a path as conmon or the shim sees it. Unresolved, they could lead out
+        of that process's root folder.
         """
         with trusted_paths.open_path(path, self.root) as held:
             return os.readlink(f"/proc/self/fd/{held.fd}")
 
     def read(self, path: str | Path) -> Any:
-        """Read and parse a JSON file at a path as the monitor sees it.
+        """Read and parse a JSON file at a path as conmon or the shim sees it.
 
         :raises PermissionError: a user could have written it.
         """
@@ -68,7 +71,9 @@ class RuntimeMonitor:
 
 @dataclass(frozen=True, slots=True)
 class OciBundle:
-    """What is cheap to know about a running container. The fields mean the same as those of `Container`."""
+    """A running container as its OCI bundle and its conmon or shim describe it, which is cheap to read. The
+    fields mean the same as those of the fuller `Container`.
+    """
 
     runtime: str
     id: str
@@ -76,9 +81,9 @@ class OciBundle:
     init: int
     monitor: RuntimeMonitor
     folder: Path
-    """The folder of the OCI bundle, as the monitor sees it."""
+    """The folder of the OCI bundle, as the container's conmon or shim sees it."""
     config: dict[str, Any]
-    """config.json (OCI runtime specification)."""
+    """The parsed config.json of the container's bundle (OCI runtime specification)."""
     image: str = ""
     pod: str = ""
     namespace: str = ""
@@ -146,8 +151,8 @@ def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
 
 
 def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
-    """Yield the containers of plain runc. It leaves no monitor, so they are found only in its default state
-    folder.
+    """Yield the containers of plain runc. No conmon or shim supervises them, so they are found only in runc's
+    default state folder.
     """
     us = RuntimeMonitor(os.getpid(), {})
     for name in set(os.listdir(_RUNC_STATE)) - claimed:
@@ -160,11 +165,11 @@ def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
 
 
 def with_names(bundle: OciBundle) -> OciBundle:
-    """Identify the runtime among those that share a monitor, and add the names that users know. A pause
-    container gets no name.
+    """Return the bundle with its real runtime (podman and CRI-O both use conmon, Docker and containerd the
+    shim), and with the container and pod names that users know. A pod's pause container gets no name.
 
-    The monitor's command line decides whether this is a pod. Annotations can't: podman copies an image's, and
-    CRI-O a pod's annotations and labels.
+    The command line of conmon or the shim decides whether this is a pod. Annotations can't: podman copies an
+    image's, and CRI-O a pod's annotations and labels.
     """
     options, notes = bundle.monitor.options, bundle.config.get("annotations", {})
     if bundle.runtime == "podman":

@@ -14,7 +14,7 @@ root's: bubblewrap, enroot, Apptainer, rootless podman.
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """A file or folder of the host that the container's user had mounted."""
+    """A file or folder of the host that is mounted into a container because its user asked for that."""
 
     destination: str
     source: str
@@ -45,9 +45,13 @@ class Container:
     limits: dict[str, float] = field(default_factory=dict, hash=False)
     """The limits that it was started with, among `memory_bytes`, `cpus` and `pids`."""
     upper: Path | None = None
-    """Our path to the upper folder of its root's overlay, while it runs."""
+    """The path by which we reach the upperdir of the container's root overlay while it runs; None if there is
+    none.
+    """
     own_network: bool = False
-    """Whether its network namespace differs from its runtime's."""
+    """Whether the container has a network namespace other than its runtime's, which is normally the
+    host's.
+    """
 
     @property
     def owner(self) -> str:

@@ -15,7 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 
 _PATIENCE = 60
-"""The timeout of each call, in seconds."""
+"""The timeout of each gRPC call to containerd, in seconds."""
 
 
 @lru_cache(maxsize=256)

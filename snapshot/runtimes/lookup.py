@@ -15,8 +15,8 @@ from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, OciBundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
 _SHORTEST_ID = 4
-"""The shortest prefix of an id that is accepted. With fewer characters, a mistyped name could match
-somebody's id.
+"""The fewest characters of a container's id that are accepted as its name. With fewer characters, a mistyped
+name could match somebody's id.
 """
 _MAX_LISTED = 20
 
@@ -108,7 +108,7 @@ def by_pod(text: str) -> Container:
     """Find the container NAMESPACE/POD[/CONTAINER]. If a pod has several, choose the one that starts with
     cw-standby.
 
-    Raises as :func:`by_name` does.
+    :raises NoSuchContainerError, AmbiguousContainerError: no container matches, or several do.
     """
     parts = text.split("/")
     if len(parts) not in (2, 3) or not all(parts):
@@ -123,7 +123,7 @@ def job_root(container: Container) -> int:
     """Return the pid of the job's root process: the container's first process, or its descendant if that is
     an init.
 
-    :raises NoJobInContainerError: an init has no child, or further ones that a take would lose.
+    :raises NoJobInContainerError: an init has no child, or has other children that a take would lose.
     """
     pid = container.init
     while (name := procfs.read_stat(pid).comm) in orphans.CONTAINER_INITS:
@@ -173,8 +173,8 @@ def _translate_read_errors(pid: int) -> Iterator[None]:
 
 
 def _refuse_unclaimed_pod(found: Container) -> Container:
-    """Return the container, unless it is in a pod's cgroup without being recognized as a pod. A pod chooses
-    its uid freely, so it must never pass for a container of that user.
+    """Return the container, or raise `UnknownContainerError` if it is in a Kubernetes cgroup but no runtime
+    reports it as a pod. Its owner would then be its uid, which a pod can choose freely.
     """
     with cgroups.node_cgroup_view():
         ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
 _NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
-"""ioctl_nsfs(2)."""
+"""The ioctls that return a user namespace's parent, and the uid that created it (ioctl_nsfs(2))."""
 
 
 def identity(pid: int) -> tuple[int, int, int]:
@@ -34,8 +34,8 @@ def _has_identity(pid: int, wanted: tuple[int, int, int]) -> bool:
 
 
 def of_pid(pid: int) -> Container | None:
-    """Describe the sandbox of a process whose :func:`identity` differs from ours. Returns None for a plain
-    chroot, and for a process of the host as seen from a pod.
+    """Describe the sandbox (bubblewrap, enroot and the like) of a process whose user namespace or root folder
+    differs from ours. Returns None for a plain chroot, and for a process of the host as seen from a pod.
     """
     pid = _placeholder_of(pid) or pid
     there, creator = identity(pid), creator_of(pid)
@@ -56,9 +56,9 @@ def of_pid(pid: int) -> Container | None:
 
 
 def _placeholder_of(pid: int) -> int | None:
-    """Return the pid of the placeholder process into whose sandbox a job was restored, or None. Such a job is
-    outside the sandbox's user namespace. Its parent is a cw-init of root's, which holds a pidfd of the
-    placeholder.
+    """For a process of a job that was restored into a sandbox, return the pid of the placeholder: the process
+    that keeps that sandbox alive. Else return None. Such a job is outside the sandbox's user namespace. Its
+    parent is a cw-init of root's, which holds a pidfd of the placeholder.
     """
     for one in (pid, *procfs.ancestors(pid)):
         with suppress(PermissionError):
@@ -98,9 +98,9 @@ def creator_of(pid: int) -> int | None:
 
 
 def _starting_uid(first: procfs.ProcessStat) -> int:
-    """Return the user of a sandbox without a user namespace, which root or a setuid program made. That is its
-    parent's user, or if that is root (slurmstepd), its first process's. Only the host's root could forge the
-    latter.
+    """Return the uid that owns a sandbox without a user namespace, which root or a setuid program made. That
+    is the uid of the parent of its first process or, if that is root (slurmstepd), of the first process
+    itself. Only the host's root could forge the latter.
     """
     uids = (int(procfs.status(pid)["Uid"].split()[0]) for pid in (first.ppid, first.pid) if pid)
     return next(filter(None, uids), 0)

@@ -33,8 +33,8 @@ def nodes_of(pid: int) -> tuple[int, ...]:
 
 
 def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> CpuAllocation:
-    """Describe these CPUs and NUMA nodes of this machine as an allocation, with the CPUs in topological
-    order.
+    """Describe these CPUs and NUMA nodes of this machine as a :class:`CpuAllocation`, with the CPUs sorted by
+    NUMA node and core.
     """
     node_of = {
         cpu: node
@@ -54,11 +54,15 @@ def describe(cpus: Collection[int], nodes: tuple[int, ...]) -> CpuAllocation:
 
 
 class InheritanceSource:
-    """Finds the process and cpuset from which a tree's root has inherited its settings."""
+    """Finds the process and cpuset from which a tree's root process has inherited its CPU affinity, NUMA
+    policy and similar settings.
+    """
 
     def __init__(self, root: int) -> None:
         self.pid = root
-        """The process from which the inherited settings can be read."""
+        """The pid of the process that shows which settings the tree has inherited: the parent of its root
+        process, or the root process itself if that parent is slurmstepd or gone.
+        """
         self.nodes = nodes_of(root)
         with suppress(procfs.ProcessGoneError):
             parent = procfs.read_stat(procfs.read_stat(root).ppid)

@@ -1,5 +1,5 @@
-"""Reads a tree's tuning for a take: the slow parts while the job runs, and its threads' CPU affinity in the
-pause.
+"""Reads a tree's NUMA policies, I/O priorities and other settings that criu drops, for a take: most while the
+job runs, and the threads' CPU affinity in the pause.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from cw_snapshot.snapshot.tuning.records import (
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, OSError)
 _SMALL = 64 << 20
-"""The largest first mapping, in bytes, that we walk once for each thread to read its NUMA policy."""
+"""The size limit, in bytes, on a process's first mapping for reading each thread's own NUMA policy. That read
+of numa_maps makes the kernel walk the mapping, once for each thread.
+"""
 _READER_THREADS = 8
 IOPRIO_OF_THREAD = 1
 """Makes ioprio_get(2) and ioprio_set(2) address one thread (IOPRIO_WHO_PROCESS)."""
@@ -39,10 +41,12 @@ IOPRIO_OF_THREAD = 1
 
 @dataclass(slots=True)
 class _ProcessSample:
-    """The settings of one process, as read before the pause."""
+    """The NUMA policies, TCP options and other settings of one process that criu drops, as read before the
+    pause.
+    """
 
     threads: dict[int, ThreadTuning] = field(default_factory=dict)
-    """Each thread's settings except its CPUs, by its tid in our pid namespace."""
+    """Each thread's NUMA policy, I/O priority and timer slack, by its tid in our pid namespace."""
     ranges: list[PolicyRange] = field(default_factory=list)
     coredump_filter: int | None = None
     sockets: dict[TcpOptions, int] = field(default_factory=dict)
@@ -96,7 +100,9 @@ def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy 
 
 
 class TuningCapture:
-    """Reads one tree's tuning during a take. Call the methods in the order they are defined."""
+    """Reads one tree's CPU affinity, NUMA policies and other settings that criu drops, during a take. Call
+    the methods in the order they are defined.
+    """
 
     def __init__(self) -> None:
         self._origin: allocations.InheritanceSource | None = None
@@ -107,8 +113,8 @@ class TuningCapture:
         self._masks: dict[TreeProcess, dict[int, bytes]] = {}
 
     def read_before_pause(self, tree: Tree) -> None:
-        """Read everything except CPU affinity. This walks all page tables, so call it while the job runs.
-        Only the first call counts.
+        """Read the tree's NUMA policies and all other settings that criu drops, except CPU affinity. This
+        walks all page tables, so call it while the job runs. Only the first call counts.
         """
         if self._origin is not None:
             return
@@ -136,8 +142,9 @@ class TuningCapture:
                         masks[tid] = mask.raw
 
     def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
-        """Guess the settings of a thread that started after they were read. Most likely it has inherited
-        those of its process's main thread, or of the parent's.
+        """Guess the NUMA policy, I/O priority and timer slack of a thread that started after we read those of
+        the others. Most likely it has inherited them from its process's main thread, or from the parent
+        process.
         """
         like = self._seen[member].threads.get(member.pid)
         if like is None:
@@ -148,9 +155,10 @@ class TuningCapture:
         return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
     def metadata(self, folder: Path | None = None) -> dict[str, Any]:
-        """Return the tuning as an addition to the tree's metadata; it is empty if the job has tuned nothing.
+        """Return the tree's CPU affinity, NUMA policies and similar settings as an addition to its metadata;
+        it is empty if the job has changed none of them.
 
-        :param folder: criu's images. Ranges and sockets that are not in them any more are left out.
+        :param folder: criu's images. Address ranges and sockets that are not in them any more are left out.
         """
         cpus = {mask: _cpus(mask) for mask in {m for masks in self._masks.values() for m in masks.values()}}
         given = self._given.union(*cpus.values())
@@ -189,7 +197,9 @@ class TuningCapture:
 
 
 def tuning_of(tree: Tree) -> dict[str, Any]:
-    """Read a tree's tuning without pausing it, and return it as :meth:`TuningCapture.metadata` does."""
+    """Read a running tree's CPU affinity, NUMA policies and similar settings without pausing it, and return
+    them as an addition to its metadata.
+    """
     survey = TuningCapture()
     survey.read_before_pause(tree)
     survey.read_cpus(tree)

@@ -9,7 +9,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.tuning.records import CpuAllocation, NumaPolicy, ProcessTuning, ThreadTuning, Tuning
 
 _CLASS_SHIFT, _UNPRIVILEGED = 13, (0, 2, 3)
-"""linux/ioprio.h: the classes none, best-effort and idle."""
+"""The bit at which an I/O priority's class begins, and the classes that need no privilege: none, best-effort
+and idle (linux/ioprio.h).
+"""
 _WARNINGS = {
     "cpu-affinity": (
         "the job has pinned its threads to more CPUs than it gets here, so they may all run on any of them",
@@ -31,8 +33,8 @@ _WARNINGS = {
 
 
 def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int, int] | None:
-    """Map each of the `used` CPUs to a different CPU of the new allocation. Returns None if that
-    has too few.
+    """Map each CPU that the job's threads were pinned to (`used`) to a CPU of its own among those that the
+    restored job gets (`new`). Returns None if those are too few.
     """
     if set(old.cpus) <= set(new.cpus):
         return {cpu: cpu for cpu in used}
@@ -46,7 +48,9 @@ def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int,
 
 
 def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
-    """Map each old NUMA node that has a counterpart to its new one. Memory follows the CPUs."""
+    """Map each NUMA node that the job had at the snapshot to its counterpart in the restore, if it has one:
+    the node that has the job's corresponding CPUs now.
+    """
     before, now = (list(dict.fromkeys(one.cpu_nodes)) for one in (old, new))
     if set(old.cpus) <= set(new.cpus) and old.nodes == new.nodes:
         return {node: node for node in old.nodes}
@@ -59,9 +63,11 @@ def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
 def fit(
     tuning: Tuning, new: CpuAllocation, *, sve: bool = False
 ) -> tuple[tuple[ProcessTuning, ...], list[Finding]]:
-    """Return each process's tuning for the new allocation, and warnings about what had to be dropped.
+    """Return each process's CPU affinity, NUMA policies and other settings, translated to the CPUs and NUMA
+    nodes that it gets now, and warnings about what had to be dropped.
 
-    :param sve: the CPU has SVE, so NUMA policies can't be set.
+    :param sve: the CPU has Arm's SVE, whose registers an injected system call would destroy, so NUMA policies
+        can't be set.
     """
     fitting = _TuningFitter(tuning, new)
     processes = tuple(map(fitting.process, tuning.processes))
@@ -79,7 +85,9 @@ class _TuningFitter:
         used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
         self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
         self.dropped: dict[str, str] = {}
-        """The first evidence for each warning."""
+        """The settings that can't be kept on this node: for each warning's code, a text that describes the
+        first case.
+        """
         if self._cpus is None:
             self.dropped["cpu-affinity"] = (
                 f"pinned to CPUs {_format_id_list(used)}; here it has {_format_id_list(new.cpus)}"
@@ -114,7 +122,9 @@ class _TuningFitter:
 
 
 def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int, ...]:
-    """Map CPUs or NUMA nodes to their counterparts. The result is empty unless each has one."""
+    """Translate the numbers of CPUs or NUMA nodes from the snapshot's to this node's, by `counterparts`. The
+    result is empty if any has no counterpart.
+    """
     return tuple(sorted(counterparts[one] for one in ids)) if counterparts.keys() >= set(ids) else ()
 
 

@@ -24,8 +24,8 @@ _WORD = 64
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
 _SIGNALS_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
-"""The signals that our own command ignores or handles. That command is the caller, so their disposition says
-nothing about its user's wishes.
+"""The signals that a job does not inherit as ignored from the `cw-snapshot` command that asked for its start.
+That command ignores or handles them itself, so their disposition says nothing about its user's wishes.
 """
 
 
@@ -77,8 +77,8 @@ class InheritedSettings:
 
     def with_network_limits(self) -> InheritedSettings:
         """Return the settings with the limits on locked memory and open files raised to at least our own. An
-        agent's service sets these two for its jobs: under a login shell's limits, RDMA fails and rank 0 runs
-        out of sockets.
+        agent's systemd unit sets these two for its jobs: under a login shell's limits, RDMA fails and rank 0
+        runs out of sockets.
         """
         limits = list(self.limits)
         for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():

@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.tuning.records import MAX_NUMA_NODES, NumaPolicy
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
 PREFER, BIND, PREFER_MANY = 1, 2, 5
 _FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
-"""The flags of a policy by name. `relative` is left out: the kernel shows the nodes that it has
-resulted in.
+"""The bit of each NUMA policy flag, by its name in numa_maps. `relative` is left out: numa_maps shows the
+nodes that this flag has already resulted in.
 """
 MODE_BITS = 0xFF
 _LINE = re.compile(

@@ -1,4 +1,6 @@
-"""The records of a tree's tuning, as stored in its metadata. None always means "as inherited"."""
+"""How a tree's metadata records its CPU affinity, NUMA policies and other settings that criu drops. None
+always means "as inherited".
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ class CpuAllocation:
 
 @dataclass(frozen=True, slots=True)
 class ThreadTuning:
-    """The tuning that some threads of one process have in common."""
+    """The CPU affinity, NUMA policy, I/O priority and timer slack that some threads of one process have in
+    common.
+    """
 
     tids: tuple[int, ...] = ()
     cpus: tuple[int, ...] | None = None
@@ -66,7 +70,9 @@ class TcpOptions:
 
 @dataclass(frozen=True, slots=True)
 class ProcessTuning:
-    """The tuning of one process. Its pid and thread ids are those of the job's pid namespace."""
+    """The settings of one process that criu drops: those of its threads, NUMA policies of address ranges,
+    coredump filter and TCP options. Its pid and thread ids are those of the job's pid namespace.
+    """
 
     pid: int
     threads: tuple[ThreadTuning, ...] = ()
@@ -77,7 +83,9 @@ class ProcessTuning:
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """A tree's allocation, and those of its processes whose settings differ from what they inherited."""
+    """The CPUs and NUMA nodes that a tree was given, and the CPU affinity, NUMA policies and similar settings
+    of each process that has changed any from what it inherited.
+    """
 
     allocation: CpuAllocation
     processes: tuple[ProcessTuning, ...]
@@ -87,7 +95,7 @@ class Tuning:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Tuning:
-        """Build the tuning from a tree's metadata, which must have been validated."""
+        """Build this record from the `tuning` entry of a tree's metadata, which must have been validated."""
         allocation = CpuAllocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
         return cls(allocation, tuple(map(_process, document["processes"])))
 

@@ -1,4 +1,6 @@
-"""Applies a snapshot's tuning to the restored tree, within its new allocation of CPUs and NUMA nodes."""
+"""Applies a snapshot's CPU affinity, NUMA policies and other settings that criu drops to the restored tree,
+within the CPUs and NUMA nodes that it gets now.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +33,8 @@ class RestoredTuning:
     """Restores one tree's CPU affinity, NUMA policies and other tuning on this node.
 
     :param metadata: the tree's metadata; only `tuning` is read.
-    :param source_pid: the process whose CPUs and NUMA nodes the tree gets, if not ours: a container's
-        placeholder, or an ordinary user's command.
+    :param source_pid: the process whose CPUs and NUMA nodes the tree gets, if not ours: the process that
+        keeps the target container alive, or an ordinary user's command.
     """
 
     def __init__(self, metadata: Mapping[str, Any], source_pid: int = 0) -> None:
@@ -47,7 +49,9 @@ class RestoredTuning:
         self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
         self.findings: list[Finding] = []
-        """Warnings about what can't be restored here."""
+        """Warnings about the CPU affinity, NUMA policies and I/O priorities that can't be restored on this
+        node.
+        """
         if "tuning" in metadata:
             new = allocations.describe(self._cpus, nodes)
             fitted, self.findings = fitting.fit(
@@ -73,8 +77,8 @@ class RestoredTuning:
                 write(pid, some)
 
     def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
-        """Return the policy for a process's pages outside its ranges: its main thread's, or else a preference
-        for the node to which that thread is pinned.
+        """Return the NUMA policy for those pages of a process that have none from mbind(2): its main
+        thread's, or else a preference for the node to which that thread is pinned.
         """
         main = next((one for one in process.threads if process.pid in one.tids), ThreadTuning())
         if main.policy and main.policy.nodes:
@@ -83,8 +87,8 @@ class RestoredTuning:
         return NumaPolicy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
-        """Apply the tuning to a tree that is still stopped after criu has detached. Returns notes for the
-        user.
+        """Set the snapshot's CPU affinity, NUMA policies and other settings in a tree that is still stopped
+        after criu has detached. Returns notes for the user.
 
         :raises InjectedCallFailedError: a thread may have been left changed.
         """
@@ -109,8 +113,8 @@ class RestoredTuning:
 
 
 class NumaPlacingSink:
-    """Wraps a process's page sink, so that its pages land on the NUMA nodes that :meth:`RestoredTuning.write`
-    chooses.
+    """Wraps the object that writes restored pages into a process, so that they land on the NUMA nodes where
+    the process itself would have put them.
     """
 
     def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
@@ -127,8 +131,8 @@ class NumaPlacingSink:
 def _split_by_range(
     process: ProcessTuning, pieces: Sequence[Piece]
 ) -> Iterator[tuple[NumaPolicy | None, Piece]]:
-    """Split pieces of memory at the boundaries of the process's policy ranges, and yield each with its
-    policy.
+    """Split (address, bytes) pieces of memory at the boundaries of the process's mbind(2) ranges, and yield
+    each with its range's NUMA policy, or None.
     """
     ranges = process.ranges
     for start, data in pieces:
@@ -144,8 +148,8 @@ def _split_by_range(
 
 
 def _without_oom(policy: NumaPolicy) -> NumaPolicy:
-    """Turn a binding policy into a preference: if a node is full, a page elsewhere is better than the OOM
-    killer.
+    """Turn an MPOL_BIND policy into a preference for the same NUMA nodes: if a node is full, a page elsewhere
+    is better than the OOM killer.
     """
     if policy.mode & numa_policies.MODE_BITS != numa_policies.BIND:
         return policy

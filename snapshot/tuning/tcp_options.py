@@ -71,7 +71,9 @@ def read(pid: int) -> dict[TcpOptions, int]:
 
 
 def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
-    """Return the options whose descriptor still refers to the same socket in criu's images."""
+    """Return those TCP options, read before the pause, whose descriptor still refers to the same socket in
+    criu's images.
+    """
     if not seen:
         return ()
     files = images.load(folder / "files.img", "fdinfo", "file_entry")

@@ -1,5 +1,5 @@
-"""Finds the access (bits of access(2)) with which a job has each file open, and the streams that root gave
-it.
+"""Finds the access (bits of access(2)) with which a job has each file open, and which of its standard streams
+root opened for it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
 
 KEY = "opens"
-"""The key of the result of :func:`of_non_regular_files` in a tree's metadata. Snapshots of the first two
-releases lack it, and :data:`GIVEN`.
+"""The key in a tree's metadata for the job's access to each of its folders, FIFOs, devices and watched files.
+Snapshots of the first two releases lack it, and :data:`GIVEN` too.
 """
 GIVEN = "given_streams"
 """The key in a tree's metadata for the paths of the standard streams that root has opened for the job."""
 GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
-"""The environment variable of a restored job's cw-init that holds the :data:`GIVEN` paths as JSON."""
+"""The environment variable of a restored job's cw-init that lists, as JSON, the paths of the standard streams
+that root has opened for the job.
+"""
 
 _BITS = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
@@ -48,10 +50,10 @@ def working_folder_ids(folder: Path) -> set[int]:
 
 
 def of_entry(reg: Any, working: Collection[int]) -> int:
-    """Return the access bits for an entry of files.img. A descriptor's entry always has a flag set, if only
-    O_LARGEFILE.
+    """Return the access (bits of access(2)) that the job needs to a file in criu's files.img. A descriptor's
+    entry always has an open flag set, if only O_LARGEFILE; a mere working folder's has none.
 
-    :param working: see :func:`working_folder_ids`.
+    :param working: the file ids of the processes' working and root folders.
     """
     if reg.id in working:
         return os.X_OK | (of_flags(reg.flags) if reg.flags else 0)
@@ -93,9 +95,9 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
     """Return the paths of the standard streams that root has opened for the job, for a take to record. If an
     ordinary user can request the take, nothing that the job controls is trusted.
 
-    :param stdio: the link texts of the root's descriptors 0, 1 and 2.
-    :param init: the command line of the cw-init above it. Without one, only root can take the job.
-    :param inherited: that cw-init's :data:`GIVEN_VARIABLE`.
+    :param stdio: the link texts of the root process's descriptors 0, 1 and 2.
+    :param init: the command line of the cw-init above that process. Without one, only root can take the job.
+    :param inherited: the paths that an earlier restore left in that cw-init's :data:`GIVEN_VARIABLE`.
     """
     if init is None:
         return sorted({path for path in stdio.values() if path.startswith("/")})

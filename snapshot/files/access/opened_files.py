@@ -36,8 +36,8 @@ def _refusal(path: str, why: object) -> FilesDifferError:
 
 
 class OpenedFiles:
-    """Checks the files that criu's images in `folder` name: their paths now, and with :meth:`check` what criu
-    opened.
+    """Makes sure that criu, which runs as root, opens only the job's files in a restore. The constructor
+    checks the paths in criu's images in `folder`; :meth:`check` later checks what criu has opened.
 
     :raises FilesDifferError: a name leads to somebody else's file, or to one that the owner may not open.
     """
@@ -48,12 +48,17 @@ class OpenedFiles:
         self._folder = folder
         self._records = {record.id: record for record in records}
         self._exposed: dict[int, str] = {}
-        """The paths that a user can change, by id, with root's links resolved."""
+        """The paths that a user could point at another file during the restore, by criu's file id. Symbolic
+        links that belong to root are resolved.
+        """
         self._named: dict[int, str] = {}
-        """By id, the paths of the files whose permissions are checked again."""
+        """The paths of the files whose permissions are checked again after criu has opened them, by criu's
+        file id.
+        """
         self._reached: dict[tuple[int, int, int], tuple[int, int]] = {}
-        """By id, device and inode, the files that the owner has found under their names: the change time,
-        and the access that was granted."""
+        """The ctime and the granted access of each file that the job's owner could open before criu started,
+        by criu's file id, device and inode.
+        """
         self._inside: set[tuple[int, int, int]] = set()
         self._watches: dict[int, dict[int, str]] = {}
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -82,9 +87,10 @@ class OpenedFiles:
         access.call(lambda: self._check_names(plain, working, watching))
 
     def _watch_paths(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
-        """Return the file id, watch descriptor and path of each inotify watch. A substitute for a missing
-        file gets no watch descriptor here, because criu may use a deleted file of the job's instead. Only in
-        a sandbox does the substitute belong to the owner, and get checked.
+        """Return the file id, watch descriptor and path of each inotify watch whose path must be checked. The
+        empty file that we substitute for a missing watched file is included only in a sandbox, where it
+        belongs to the job's owner. Its watch descriptor is given as 0, because criu may use a deleted file of
+        the job's instead.
         """
         found = []
         for entry in entries:
@@ -200,8 +206,8 @@ class OpenedFiles:
     def _check_access(
         self, held: Mapping[tuple[int, int, int, int, bool], Path], watching: Mapping[int, str]
     ) -> None:
-        """Check, as the owner, that each opened file may be opened. Even a file with the same inode number
-        may be a new one.
+        """Check that the job's owner may open each file that criu has opened for the job. The check before
+        criu started is not enough: even a file with the same inode number may be a new one.
         """
         for (file_id, device, inode, wanted, mapped), link in held.items():
             path = self._named[file_id]

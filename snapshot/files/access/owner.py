@@ -35,7 +35,8 @@ class DeniedError(Exception):
 class OwnerAccess:
     """Checks and performs file access with the credentials of a job's owner, below the job's root folder.
 
-    :param uid: the owner, outside containers. In one, the rights of its process count.
+    :param uid: the owner's uid. For a container it is ignored, and the credentials of the container's process
+        count.
     :param given: the standard streams that root has opened for the job, outside containers.
     :param log: the job's log in the state directory.
     :param trust: skip the checks (`restore --trust`). This has no effect in a sandbox, whose user can mount
@@ -59,7 +60,9 @@ class OwnerAccess:
         self.given = frozenset(given)
         self._log = {log, log.resolve()} if log else set()
         self.carried: Collection[str] = ()
-        """The container's own files, which come from the snapshot."""
+        """The paths of the files that the restore writes into a container from the snapshot. The job gets
+        them whatever its owner's rights are.
+        """
 
     def call(self, work: Callable[[], _T]) -> _T:
         """Call `work` with the owner's credentials, and return its result."""
@@ -139,8 +142,8 @@ class OwnerAccess:
         return False
 
     def owner_applies(self, decision: FileDecision) -> bool:
-        """Return whether a decision is applied with the owner's credentials. Files in the state directory are
-        left to root.
+        """Return whether the restore creates or changes this file with the credentials of the job's owner,
+        not root's. Files in the state directory are left to root.
         """
         record = decision.record
         above_log = any(Path(record.path) in log.parents for log in self._log)
@@ -180,8 +183,8 @@ class OwnerAccess:
         *,
         only_changes: bool = False,
     ) -> list[FileDecision]:
-        """Return the decisions, with a refusal in place of each that the owner may not carry out. No file is
-        changed.
+        """Return a restore's decisions about the job's files, with a refusal in place of each that needs
+        access which the job's owner lacks. No file is changed.
 
         :param only_changes: skip the files that stay as they are.
         """

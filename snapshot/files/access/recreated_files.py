@@ -77,13 +77,16 @@ class RecreatedFiles:
     methods in the order they are defined.
 
     :param folder: criu's images.
-    :param own: a folder of root's on a disk.
+    :param own: a folder on a disk that belongs to root. Deleted files that the owner can't recreate go below
+        it.
     """
 
     def __init__(self, folder: Path, access: OwnerAccess, own: Path) -> None:
         self._folder, self._root, self._who = folder, access.root, access.who
         self._token = f"cw-deleted.{secrets.token_hex(8)}"
-        """criu keeps root's rights below the spare folder, so no snapshot may be able to name it."""
+        """The random name of the temporary folder for deleted files that the job's owner can't recreate. criu
+        keeps root's rights below that folder, so no snapshot may be able to name it.
+        """
         self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
 
     def adapt_images(self) -> None:
@@ -106,7 +109,9 @@ class RecreatedFiles:
         images.store(self._folder / "files.img", entries)
 
     def _adapt_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
-        """Adapt one deleted file. All its names change together, because criu links them to one file."""
+        """Change a deleted file's owner, mode or path in criu's images so that the restore can recreate it.
+        All its names change together, because criu links them to one file.
+        """
         ghost = ghosts.read_header(self._folder, number)
         as_it_was = ghost.SerializeToString()
         _assign_owner(ghost, who)
@@ -164,8 +169,8 @@ class RecreatedFiles:
         instructions.write_bytes(b"".join(os.fsencode(field) + b"\0" for field in fields))
 
     def confirm(self) -> None:
-        """Raise :class:`CriuStayedRootError` if criu ignored the instructions. Call it when criu has created
-        the tasks, before any of them runs.
+        """Raise :class:`CriuStayedRootError` if criu has not read our list of the paths to create as the
+        job's owner. Call it when criu has created the tasks, before any of them runs.
         """
         if (self._folder / _INSTRUCTIONS).exists():
             raise CriuStayedRootError
@@ -178,7 +183,9 @@ class RecreatedFiles:
 
 
 def _assign_owner(perms: Any, who: Credentials) -> None:
-    """Replace an owner or group that `who` can't give to a file. The new group gets what everybody has."""
+    """Set a file's uid and gid to those of user `who`, where that user could not chown it to the recorded
+    ones. A replaced group gets the permission bits of "others".
+    """
     if who.capabilities & _CHOWN:
         return
     if perms.uid != who.uid:

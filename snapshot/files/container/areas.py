@@ -1,5 +1,5 @@
-"""Finds a container's areas: the writable file systems that vanish with it, so that a snapshot must store
-their files.
+"""Finds the writable file systems that vanish with a container, such as its overlay and its /dev/shm. We call
+them areas; a snapshot must store their files.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
 _SHM = "/dev/shm"
 _RUNTIME_SHM = re.compile(r"/(userdata|mounts|sandboxes/[^/]+)/shm$")
-"""Where podman and CRI-O, Docker, and containerd mount a container's /dev/shm on the host."""
+"""Matches the host paths at which podman and CRI-O, Docker, and containerd mount a container's /dev/shm."""
 _EMPTY_DIR = "/kubernetes.io~empty-dir/"
 _STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 """The mount points at which an emptyDir is stored in the snapshot. Elsewhere an emptyDir tends to hold a data
@@ -42,13 +42,15 @@ class WritableAreas:
     """A container's mounts, classified by whether a snapshot stores their files. No I/O.
 
     :param host: the mounts outside of containers.
-    :param overlay: its root is an overlay whose upper folder we know.
+    :param overlay: the container's root is an overlay whose upper folder we know.
     """
 
     def __init__(self, mounts: Iterable[Mount], host: Sequence[Mount], *, overlay: bool) -> None:
         visible = {mount.point: mount for mount in mounts}
         self.points = set(visible)
-        """The paths at which a mount or area begins."""
+        """The container's mount points, plus /dev/shm where that is only a folder in the container's own
+        /dev.
+        """
         self.carried: list[str] = []
         self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
         self.left_out: list[str] = []
@@ -73,7 +75,7 @@ class WritableAreas:
             self.in_memory.add(_SHM)
 
     def is_stored(self, path: str) -> bool:
-        """Return whether a path lies in an area whose files the snapshot stores."""
+        """Return whether a path lies on one of the container's mounts whose files the snapshot stores."""
         return innermost(path, self.points) in self.carried
 
 
@@ -84,7 +86,7 @@ def _is_private(mount: Mount, outside: Collection[str]) -> bool:
 
 
 def of_container(root: ContainerRoot) -> WritableAreas:
-    """Return the writable areas of a running container."""
+    """Classify a running container's mounts by whether a snapshot stores their files."""
     host = parse_mounts((PROC / "self/mountinfo").read_bytes())
     with suppress(OSError):  # we may be in a pod ourselves
         host += parse_mounts((PROC / "1/mountinfo").read_bytes())
@@ -93,7 +95,7 @@ def of_container(root: ContainerRoot) -> WritableAreas:
     devices = {mount.point: mount.device for mount in mounts}
 
     def is_there(point: str) -> bool:
-        """Return whether the area is still visible: a later mount may hide it."""
+        """Return whether the file system mounted at `point` is still visible: a later mount may hide it."""
         with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
             seen = stat_path(point, root)
             same = devices[innermost(point, devices)] == seen.st_dev

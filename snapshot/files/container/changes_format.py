@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 
 KEY = "changes"
-"""The key of the :class:`ChangesSummary` in a tree's metadata."""
+"""The key in a tree's metadata for the summary of the files that its container has written."""
 LIST, DATA = "changes/list", "changes/data"
 _VERSION = 1
 _LARGEST = (1 << 63) - 1
@@ -36,7 +36,9 @@ class ChangeType(StrEnum):
     FILE = "file"
     FOLDER = "folder"
     OPAQUE = "opaque"
-    """A folder that hides the contents of the image's folder of that name."""
+    """A folder that has replaced the container image's folder of that name, and hides its contents, as an
+    opaque directory of overlayfs does.
+    """
     SYMLINK = "symlink"
     HARDLINK = "hardlink"
     FIFO = "fifo"
@@ -61,27 +63,37 @@ class ChangeEntry:
     target: str = ""
     """A symbolic link's text, or the path of the earlier file that a hard link shares."""
     extents: tuple[tuple[int, int, int], ...] = ()
-    """Where a file's bytes are stored, holes left out: offset in the file, offset in :data:`DATA`, length."""
+    """Where the snapshot has a file's bytes, holes left out. Each extent is an offset in the file, an offset
+    in :data:`DATA` (the contents of all the container's files, concatenated), and a length.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ChangesSummary:
-    """The part of a container's changes that is in the metadata. It is all that `restore --plan` reads."""
+    """A summary of the files that a container has created, changed or deleted, kept in the tree's metadata.
+    `restore --plan` reads only this, not the full list.
+    """
 
     areas: list[str]
-    """The mount points below which there are entries."""
+    """The mount points below which the container has created, changed or deleted something."""
     held: list[str]
-    """The files among the entries that the job has open or mapped."""
+    """The paths of the files that the container has written and that the job has open or mapped."""
     entries: int
     bytes: int
-    """The size of the stream :data:`DATA`. A snapshot omits that stream if it is empty."""
+    """The size of the stream :data:`DATA`, which has the contents of the files that the container has
+    written. A snapshot omits that stream if it is empty.
+    """
     origin: str
-    """Identifies the container's root folder."""
+    """The inode number and creation time of the container's root folder; empty if unknown. It shows whether a
+    restore goes into the same container that was taken.
+    """
     version: int = _VERSION
 
     @classmethod
     def of(cls, metadata: Mapping[str, Any]) -> ChangesSummary:
-        """Read the summary from a tree's metadata. Raises :class:`ChangesUnreadableError`."""
+        """Read the summary of the container's written files from a tree's metadata. Raises
+        :class:`ChangesUnreadableError`.
+        """
         match metadata[KEY]:
             case {"version": version} if version != _VERSION:
                 raise ChangesUnreadableError(why=f"it has version {str(version)[:20]}, not {_VERSION}")
@@ -97,8 +109,8 @@ class ChangesSummary:
 
 
 def streams_of(metadata: Mapping[str, Any]) -> set[str]:
-    """Return the names of the streams that a tree's summary refers to. Raises
-    :class:`ChangesUnreadableError`.
+    """Return the names under which a snapshot stores the list and the contents of the files that a tree's
+    container has written. Raises :class:`ChangesUnreadableError`.
     """
     if KEY not in metadata:
         return set()
@@ -107,8 +119,9 @@ def streams_of(metadata: Mapping[str, Any]) -> set[str]:
 
 
 def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
-    """Encode entries and their contents as streams, by name; empty streams are left out. Every extent starts
-    on a page boundary, so that unchanged files deduplicate wherever they land.
+    """Encode the files that a container has written as two byte streams, a list and the contents, and return
+    the non-empty ones by name. Each run of file data starts on a page boundary, so that unchanged files
+    deduplicate wherever they land.
     """
     lines, parts, end = [], [], 0
     names = [field.name for field in fields(ChangeEntry)]
@@ -127,7 +140,8 @@ def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str
 
 
 def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, ChangeEntry]:
-    """Parse and validate the stream :data:`LIST`. Returns the entries by path, folders before their contents.
+    """Parse and validate a snapshot's list of the paths that a container has created, changed or deleted.
+    Returns them by path, folders before their contents.
 
     :raises ChangesUnreadableError: it is not what :func:`encode` writes.
     """

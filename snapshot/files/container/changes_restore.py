@@ -71,12 +71,16 @@ class RestoredChanges:
         self._opened = ExitStack()
         self._writer: ChangeWriter | None = None
         self._begun = 0
-        """When this restore marked the container, in nanoseconds; 0 if it did not."""
+        """When this restore began to write into the container, in nanoseconds, as recorded in an extended
+        attribute there; 0 if it recorded none.
+        """
         self.held = frozenset(path for path in self._summary.held if not is_hook_folder(path))
         """The job's open files that :meth:`write` creates."""
 
     def plan(self) -> list[Finding]:
-        """Check that the container can receive the changes, and return warnings. Nothing is changed."""
+        """Check that the files which the old container had written can be restored into this one, and return
+        warnings. Nothing is changed.
+        """
         why = "it was writable and the container's own, and here it is read-only, shared or not mounted"
         areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions stored it
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
@@ -91,7 +95,7 @@ class RestoredChanges:
         ]
 
     def write(self, write_stored: WriteStoredFile, tag: str, notes: list[str]) -> None:
-        """Write the snapshot's changes into the container.
+        """Create, overwrite and delete files in this container as the snapshot's container had.
 
         :param tag: goes into the names of backups.
         :param notes: receives lines for the user.
@@ -125,7 +129,9 @@ class RestoredChanges:
         return replace(record, ino=self._writer.inodes.get(record.path, record.ino))
 
     def undo(self) -> None:
-        """After a failure, remove what was added. If nothing else has changed, the container is as new."""
+        """After a failed restore, remove the files that it added to the container. If nothing else there has
+        changed, the container counts as unused again.
+        """
         if (writer := self._writer) is None:
             return
 
@@ -177,7 +183,9 @@ class RestoredChanges:
         return now
 
     def _outside_mounts(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
-        """Drop the folders and deletions that a new mount hides; refuse if it hides more."""
+        """Return the snapshot's paths without the folders and deletions that a mount of the new container
+        hides. Refuses the restore if a mount hides any other file of the snapshot.
+        """
         points = self._areas.points
         hidden = {path for path in entries if path in points or not self._areas.is_stored(path)}
         lost = {
@@ -221,8 +229,8 @@ class RestoredChanges:
     def _changed_later(
         self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
     ) -> list[str]:
-        """Return the paths that a job has changed in this container's overlay, and that the entries would
-        overwrite. Refuses unless the policy is `--files rewind`.
+        """Return the files that a job has changed in this container's overlay since the snapshot, and that
+        the restore would overwrite. Refuses if there are any, unless the user chose `--files rewind`.
         """
 
         def is_lost(seen: WalkedEntry, entry: ChangeEntry) -> bool:
@@ -253,8 +261,8 @@ class RestoredChanges:
                 raise ContainerUnfitError(evidence=[f"{self._marked}: {name}: {error.strerror}"]) from error
 
     def _mark(self, name: str, value: int) -> int:
-        """Set one of our attributes on the container, and return the time by its file system's clock, in
-        nanoseconds.
+        """Set an extended attribute on a top folder of the container, to record that a restore has begun or a
+        job has run there. Returns the time by that file system's clock, in nanoseconds.
         """
         if self._marked is None:
             return 0
@@ -271,7 +279,9 @@ def _refuse(lines: list[str]) -> None:
 
 @contextmanager
 def _fetched(write_stored: WriteStoredFile, stream: str, amount: int) -> Iterator[BinaryIO]:
-    """Fetch a stream of the snapshot into a memfd, and yield that; it stays empty if `amount` is 0."""
+    """Fetch the list or the contents of the container's files from the snapshot into a memfd, and yield that;
+    it stays empty if `amount` is 0.
+    """
     with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
         if amount:
             write_stored(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())

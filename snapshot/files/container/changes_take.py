@@ -1,8 +1,8 @@
 """Copies what a container has written, as of the instant of its snapshot.
 
-Files are read while the job runs. In the pause, while criu dumps, a thread lists the areas again and reads
-only the files whose ctime has changed, and those whose ctime would not show a change: see
-:meth:`_ChangeScan._ctime_is_reliable`.
+Files are read while the job runs. In the pause, while criu dumps, a thread lists the container's writable
+mounts again and reads only the files whose ctime has changed, and those whose ctime would not show a change:
+see :meth:`_ChangeScan._ctime_is_reliable`.
 """
 
 from __future__ import annotations
@@ -52,9 +52,11 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 MAX_ENTRIES = 100_000
 MAX_BYTES = 4 << 30
 _MEMORY_DIVISOR = 4
-"""The copy may use our available memory divided by this."""
+"""The copy of a container's files, which we hold in memory, may use our available memory divided by this."""
 _SLOW_BYTES = 64 << 20
-"""Reading this much takes about as long as criu needs for a small job."""
+"""Preflight warns if more than this many bytes of a container's files must be read in the pause. Reading this
+much takes about as long as criu needs for a small job.
+"""
 _MAX_LISTED = 20
 _LOST_ATTRIBUTES = ("user.", "system.posix_acl", "security.capability")
 _FIX = "keep these files on a volume or in the image, or delete them"
@@ -82,7 +84,7 @@ class _EntryCopy:
     stat: os.stat_result
     content: FileContents | None = None
     cost: int = 0
-    """The bytes that it counts against the size limit."""
+    """How many bytes this file counts toward the limit on the total size of a container's stored files."""
     loss: str = ""
     """Describes what a restore won't bring back of this file; empty if nothing is lost."""
 
@@ -100,19 +102,25 @@ class _PrefetchedFolder:
 
 @dataclass(slots=True)
 class _ChangeScan:
-    """One scan through all writable areas of a container, which lists its changes and may read them."""
+    """One pass over a container's writable mounts, which lists the files that it has created, changed or
+    deleted, and may read them.
+    """
 
     reads: _ReadScope
     most_bytes: int
     begun_ns: int
-    """A time before the job's mappings were listed."""
+    """When the take began, in nanoseconds since 1970, before it listed the job's mappings. A file with a
+    later ctime may have been mapped since, and can then change without a new ctime.
+    """
     cancelled: threading.Event
     mapped: Collection[int] = ()
     """The inodes of the files that the job has mapped shared and writable."""
     earlier: Mapping[str, _EntryCopy] = field(default_factory=dict)
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
     folders: Mapping[str, _PrefetchedFolder] = field(default_factory=dict)
-    """The folders of the earlier scan that can be reused if their ctimes have not changed."""
+    """The folders that the scan before the pause read completely, by path. The scan in the pause reuses those
+    whose ctimes have not changed.
+    """
     linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
     devices: list[str] = field(default_factory=list)
     read_in_pause: dict[str, int] = field(default_factory=dict)
@@ -138,8 +146,8 @@ class _ChangeScan:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
 
     def stable_folders(self) -> dict[str, _PrefetchedFolder]:
-        """Return the folders in which any change will show in a ctime, and that share no hard link with
-        another.
+        """Return the scanned folders that the scan in the pause can check by ctimes alone: any change in them
+        will show in a ctime, and none of their files has a second hard link.
         """
         reliable = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
         found = {
@@ -164,9 +172,9 @@ class _ChangeScan:
         return found
 
     def _reuse_folder(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
-        """Reuse the earlier scan's result for an unchanged folder, and return its subfolders; None if it has
-        changed. The folder's own ctime shows whether names came or went, also on an overlay, where it is the
-        upper folder's.
+        """Reuse what the scan before the pause found for an unchanged folder, and return its subfolders; None
+        if it has changed. The folder's own ctime shows whether names came or went, also on an overlay, where
+        it is the upper folder's.
         """
         if (folder := self.folders.get(path)) is None:
             return None
@@ -296,7 +304,9 @@ def _loss(file: Path, now: os.stat_result) -> str:
 
 
 def _largest_folder(weights: Mapping[str, int]) -> str:
-    """Return the deepest folder or file that holds more than half of the total weight."""
+    """Return the deepest folder or file that accounts for more than half of `weights` (bytes or counts, by
+    path), so that a message can name it.
+    """
     left, half = sum(weights.values()), sum(weights.values()) / 2
     # Any such folder contains the median.
     path = next((path for path in sorted(weights) if (left := left - weights[path]) <= half), "")
@@ -366,13 +376,15 @@ class TakenChanges:
         self._last.earlier, self._last.folders = early.copies, early.stable_folders()
 
     def start_final_scan(self) -> Future[None]:
-        """Start the final scan in a thread, and return at once. Call it as soon as the job has stopped."""
+        """Start, in a thread, the last scan of the files that the container has written, and return at once.
+        Call it as soon as the job has stopped.
+        """
         self._final_scan = self._final_scan or self._thread.submit(self._run, self._last)
         return self._final_scan
 
     def wait(self, left: Callable[[], timedelta]) -> None:
-        """Wait for the final scan, which must end before the job resumes. Raises `PauseSpentError` or
-        :class:`ChangesNotCarriedError`.
+        """Wait for the thread that copies the container's written files in the pause, which must end before
+        the job resumes. Raises `PauseSpentError` or :class:`ChangesNotCarriedError`.
         """
         try:
             self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
@@ -387,7 +399,8 @@ class TakenChanges:
         return with_stat(record, self._last.copies[record.path].stat)
 
     def streams(self, held: Collection[str] = ()) -> dict[str, FileContents]:
-        """Return the streams to store, by name. Call it after the pause.
+        """Return the list and the contents of the files that the container has written, by the names under
+        which the snapshot stores them. Call it after the pause.
 
         :param held: the changed files that the job has open or mapped.
         """
@@ -408,7 +421,7 @@ class TakenChanges:
         return [finding for finding in self._last.losses() if finding not in self._reported]
 
     def metadata(self, held: Iterable[str]) -> dict[str, Any]:
-        """Return the summary of the changes, to be added to the tree's metadata.
+        """Return the summary of the files that the container has written, to be added to the tree's metadata.
 
         :param held: the changed files that the job has open or mapped.
         """
@@ -423,6 +436,6 @@ class TakenChanges:
         }
 
     def close(self) -> None:
-        """Make the thread end, without waiting for it."""
+        """Cancel the thread that scans the container's files, without waiting for it."""
         self._cancelled.set()
         self._thread.shutdown(wait=False)

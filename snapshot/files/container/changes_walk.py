@@ -25,14 +25,14 @@ VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
 was listed.
 """
 FolderShortcut = Callable[[str, int, str], list[tuple[str, bool]] | None]
-"""A callback that lets :func:`walk` skip a folder. It gets the folder's path, its area's descriptor and its
-path relative to that. It returns None to have the folder listed, or else the paths of its subfolders and
-whether each is opaque.
+"""A callback that lets :func:`walk` skip listing a folder. It gets the folder's path, a descriptor of its
+mount point, and its path relative to that. It returns None to have the folder listed, or else the paths of
+its subfolders and whether each is opaque in the sense of overlayfs.
 """
 
 
 class WalkedEntry(NamedTuple):
-    """A file, folder or deletion that :func:`walk` found in one of a container's writable areas."""
+    """A file, folder or deleted name that :func:`walk` found on one of a container's writable mounts."""
 
     path: str
     stat: os.stat_result
@@ -46,8 +46,8 @@ class WalkedEntry(NamedTuple):
 
 @contextmanager
 def opened_beneath(folder: int, path: str, flags: int = AS_FOLDER) -> Iterator[int]:
-    """Open a path below `folder` with :func:`open_beneath`, and yield the descriptor. Leading slashes are
-    ignored.
+    """Open a path below `folder` without following links or leaving its mount, and yield the descriptor.
+    Leading slashes are ignored.
     """
     fd = open_beneath(folder, path.lstrip("/") or ".", flags)
     try:
@@ -67,8 +67,8 @@ def root_identity(root: ContainerRoot) -> str:
 def walk(
     root: ContainerRoot, areas: WritableAreas, area: str, known: FolderShortcut = lambda *_: None
 ) -> Iterator[WalkedEntry]:
-    """Yield every path that the container has created, changed or deleted in an area, folders before their
-    contents.
+    """Yield every path that the container has created, changed or deleted on the mount at `area`, folders
+    before their contents.
     """
     with ExitStack() as opened:
         top, upper = opened.enter_context(open_path(area, root)).fd, None
@@ -112,7 +112,9 @@ def _list(parent: str, folder: int, names: int, areas: WritableAreas) -> Iterato
 
 
 def _hides_the_image(upper: int, name: str) -> bool:
-    """Return whether a folder replaced one of the image's, or is one of them under a new name."""
+    """Return whether a folder in an overlay's upper layer has replaced a folder of the container's image, or
+    is such a folder under a new name.
+    """
     path = f"/proc/self/fd/{upper}/{name}"
     with suppress(FileNotFoundError):
         marks = os.listxattr(path, follow_symlinks=False)

@@ -1,6 +1,6 @@
-"""Writes a snapshot's changes into a container, through the container's own view of its files. Its processes
-may rename things meanwhile, so no step follows a link, enters another mount, or opens a file that was there
-before.
+"""Recreates in a container the files that the snapshot's container had written, going through the container's
+mounts and not its overlay's upper folder. Its processes may rename things meanwhile, so no step follows a
+link, enters another mount, or opens a file that was there before.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from cw_snapshot.snapshot.files.container.changes_walk import opened_beneath
 
 
 class ChangeWriter:
-    """Creates, renames and removes files in the writable areas of a container.
+    """Creates, renames and removes files on those writable mounts of a container whose files a snapshot
+    stores.
 
-    :param tops: a descriptor of each area.
+    :param tops: a descriptor of each of these mounts, by mount point.
     """
 
     def __init__(self, areas: WritableAreas, tops: Mapping[str, int]) -> None:
@@ -52,10 +53,11 @@ class ChangeWriter:
             os.rename(name, new_name, src_dir_fd=folder, dst_dir_fd=folder)
 
     def write(self, entries: Mapping[str, ChangeEntry], data: int, own: Collection[str]) -> None:
-        """Apply the entries to the container's files.
+        """Create, replace or delete each path of `entries` in the container, as the snapshot has recorded it.
 
-        :param data: a descriptor of their bytes.
-        :param own: the paths that this container has written itself; an opaque folder keeps them.
+        :param data: a descriptor from which the files' contents are read.
+        :param own: the paths that this container has written itself; they stay even in a folder that the
+            restore otherwise empties.
         """
         for path, entry in entries.items():
             with self._parent(path) as (folder, name):
@@ -70,7 +72,9 @@ class ChangeWriter:
                 _set_attributes(fd, entry)
 
     def _make_room(self, entry: ChangeEntry, folder: int, name: str) -> bool:
-        """Remove what has the entry's name, or return True if that can stay."""
+        """Remove whatever is at the path that is about to be restored. Returns True instead if it can stay: a
+        folder where a folder belongs, or an identical symbolic link.
+        """
         try:
             now = os.lstat(name, dir_fd=folder)
         except FileNotFoundError:

@@ -10,7 +10,9 @@ from cw_snapshot.snapshot.files.container.changes_format import ChangeEntry, Cha
 from cw_snapshot.snapshot.runtimes import injected_files
 
 _HOOKS_NS = 60 * 10**9
-"""All hooks of a container run within this time."""
+"""The time within which all OCI hooks of a container are assumed to run, in nanoseconds. An ld.so.cache that
+was written this close to a hook's file may be a hook's too.
+"""
 
 
 def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) -> set[str]:

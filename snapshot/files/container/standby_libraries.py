@@ -1,6 +1,7 @@
-"""Stores and restores our own libraries that a containerized job has loaded from the standby folder.
+"""Stores and restores the libraries of ours (for NCCL and RDMA) that a containerized job has loaded from the
+host folder that has cw-standby.
 
-A snapshot stores each such build whole, because the job may load the rest of it later.
+A snapshot stores all libraries of the same build, because the job may load the others later.
 """
 
 from __future__ import annotations
@@ -35,15 +36,17 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.runtimes import lookup
 
 KEY = "libraries"
-"""The key of the list of :class:`StoredBuild` in a tree's metadata."""
+"""The key in a tree's metadata for the builds of our NCCL and RDMA libraries that the snapshot stores."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredBuild:
-    """One build of our libraries that is stored in a snapshot."""
+    """One build of our NCCL and RDMA libraries, of which a snapshot stores a copy."""
 
     folder: str
-    """Where the job had them: a build's folder, or for jobs of earlier releases the standby folder itself."""
+    """The folder from which the job loaded these libraries: `builds/HASH` beside cw-standby, or for jobs of
+    earlier releases cw-standby's own folder.
+    """
     name: str
     sizes: dict[str, int]
     """The size of each library in bytes, by file name."""
@@ -57,13 +60,17 @@ def _standby_folder(folder: str) -> str:
 
 
 def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str, str]]:
-    """Return the records of our own libraries, each with its folder and file name."""
+    """Return the records of those of the job's files that are our NCCL and RDMA libraries, each with its
+    folder and file name.
+    """
     split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
     return [(record, folder, name) for record, folder, name in split if name in LIBRARIES]
 
 
 def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
-    """Read and validate the list of builds in a tree's metadata. Raises :class:`ChangesUnreadableError`."""
+    """Read and validate the list, in a tree's metadata, of the builds of our NCCL and RDMA libraries that the
+    snapshot stores. Raises :class:`ChangesUnreadableError`.
+    """
 
     def parse(one: object) -> StoredBuild:
         match one:
@@ -83,8 +90,8 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
 def take(
     records: Iterable[FileRecord], root: ContainerRoot
 ) -> tuple[dict[str, Any], dict[str, FileContents]]:
-    """Read the builds that the job uses, after the pause. Returns additions to the tree's metadata, and the
-    streams to store.
+    """Read the builds of our NCCL and RDMA libraries that a container's job has loaded, after the pause.
+    Returns additions to the tree's metadata, and the libraries' contents by the names to store them under.
     """
     builds, streams = [], dict[str, FileContents]()
     folders = {folder for _, folder, _ in _own_libraries(records)}
@@ -110,10 +117,10 @@ def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
 
 
 class RestoredStandbyLibraries:
-    """Finds a job's builds of our libraries in the standby folder of its new node. The constructor changes
-    nothing.
+    """Gives a job that is restored into a container the same builds of our NCCL and RDMA libraries that it
+    had loaded, in the new node's folder of cw-standby. The constructor changes nothing.
 
-    :param registry: as for :meth:`LibraryBuilds.publish`.
+    :param registry: the agent's private folder that records which builds are installed and in use.
     """
 
     def __init__(
@@ -128,7 +135,9 @@ class RestoredStandbyLibraries:
         self.moved: dict[str, str] = {}
         """The path that each library has on this node, by its path in the snapshot."""
         self.supplied: set[int] = set()
-        """The ids of the files that :meth:`supply` provides, so that they need no other check."""
+        """criu's file ids of the libraries that :meth:`supply` provides. The restore need not compare these
+        files with the snapshot.
+        """
         carried = {build.folder: build for build in stored_builds(metadata)}
         for record, folder, name in _own_libraries(records):
             top = _standby_folder(folder)
@@ -144,7 +153,8 @@ class RestoredStandbyLibraries:
                 self.moved[record.path] = f"{top}/{BUILDS}/{builds.current}/{name}"
 
     def supply(self, write_stored: WriteStoredFile) -> dict[int, ImageEdit]:
-        """Add the builds that the node lacks, and claim all of the job's builds for the container's lifetime.
+        """Install from the snapshot the builds of our libraries that the job needs and the node lacks, and
+        keep all of the job's builds from being removed while the container lives.
 
         :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
         """
@@ -168,7 +178,9 @@ def _leads_to_current(path: str, root: ContainerRoot) -> bool:
 
 
 def _fetch(write_stored: WriteStoredFile, stream: str, size: int) -> bytes:
-    """Read a stream of the snapshot. One that is longer than `size` is never read, and comes back empty."""
+    """Read one stored library from the snapshot. If it is longer than `size` bytes, it is not read, and the
+    result is empty.
+    """
     with os.fdopen(os.memfd_create("cw-library", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "rb") as file:
         os.ftruncate(file.fileno(), size)
         fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)

@@ -42,7 +42,8 @@ class FilesDifferError(CwError):
 
 
 def inspect_file(record: FileRecord, root: Root = ROOT) -> CurrentFile:
-    """Inspect the file that is now at a record's path.
+    """Return the present state of the file at a record's path, for comparison with what the snapshot has
+    recorded.
 
     :param root: our path to the job's file system root.
     """
@@ -111,8 +112,8 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
 
 
 def _digest_may_be_late(record: FileRecord, now: os.stat_result) -> bool:
-    """Return whether the digest may cover bytes that the job wrote after the snapshot. Older versions hashed
-    a file with a temporary name whatever its mtime, and trusted mtimes of whole seconds.
+    """Return whether a file's recorded hash may cover bytes that the job wrote after the snapshot. Older
+    versions hashed a file with a temporary name whatever its mtime, and trusted mtimes of whole seconds.
     """
     if record.carried or record.settled or not record.in_place:
         return False
@@ -129,7 +130,9 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
 
 
 def folder_gone(path: str, root: Root) -> bool:
-    """Return whether a file's folder is missing, and was not a temporary one."""
+    """Return whether a file's folder is missing, and was not in /tmp, /run or on a tmpfs, where that is to be
+    expected.
+    """
     nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
     return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
 
@@ -157,12 +160,12 @@ def decide_all(
     root: Root = ROOT,
     locked: Collection[str] | None = None,
 ) -> list[FileDecision]:
-    """Decide what to do with every file. All records of a file get the same decision; the primary record
-    comes first.
+    """Decide what a restore does with each of the job's files. A file that is open several times has several
+    records: all get the same decision, and the one that determined it comes first.
 
     :param redirect_to: folder of the copies that the job gets with FilePolicy.REDIRECT.
     :param own_log: path of the log that `run` gave the job.
-    :param outputs: where the root's stdout and stderr go.
+    :param outputs: where the root process's stdout and stderr go.
     :param locked: the files that the job had locked, if the snapshot says so.
     """
     groups = group_by_path(records)
@@ -187,7 +190,9 @@ def decide_all(
 
 
 def _with_other_users(path: str, now: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
-    """Add to a database file's state whether other processes use the database, or have opened it since."""
+    """Return `now`, the present state of a database's file, with a note of whether other processes use the
+    database, or have opened it since the snapshot.
+    """
     if kind is FileKind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
         return replace(now, in_use=locked_files.is_locked(path, root))
     replaced = kind is FileKind.DATABASE and not now.exists and databases.is_manifest(path)

@@ -1,4 +1,4 @@
-"""Applies the decisions about a job's files, and adapts criu's images to them.
+"""Creates, truncates or replaces a job's files as a restore has decided, and adapts criu's images to match.
 
 The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
 name last: a killed restore never replaces a whole file with a partial one.
@@ -30,9 +30,13 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, exists, open_path, stat_path
 
 WriteStoredFile = Callable[[FileRecord, int], None]
-"""Writes the contents of a file that is stored in the snapshot to the descriptor of a new file."""
+"""A callback that writes the contents of a file that is stored in the snapshot to the descriptor of a new
+file.
+"""
 _LONGEST_STEM = 200
-"""The most bytes of a name that are kept before a suffix is added, so that both fit into NAME_MAX."""
+"""How many bytes of a file's name are kept in the name of its backup, so that the backup's suffix fits into
+NAME_MAX.
+"""
 _Fill = Callable[[int], None]
 
 
@@ -59,7 +63,8 @@ def apply(
     """Create, truncate, rewrite or redirect each file as was decided.
 
     :param tag: goes into the names of the backups saved next to a file.
-    :param own: the incarnation's folder, which gets the snapshot's cw-ranks and libraries of ours.
+    :param own: the incarnation's folder, which gets the snapshot's copies of our own binaries (cw-ranks and
+        our libraries).
     :param notes: receives a line for each action immediately, because the next one may fail.
     :returns: what must change in the images, by file id.
     """
@@ -100,7 +105,9 @@ def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
 def _apply_one(
     decision: FileDecision, path: Path, write_stored: WriteStoredFile, tag: str, root: Root
 ) -> Iterator[str]:
-    """Make the change that a file needs, and describe it."""
+    """Create, truncate, replace or copy one file as the restore has decided, and yield lines that tell the
+    user so.
+    """
     record = decision.record
     fill = partial(
         write_stored if record.carried else partial(_copy_prefix, root, decision.source or record.path),
@@ -137,7 +144,9 @@ def _apply_one(
 
 
 def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
-    """Return the name under which :func:`apply` would save the present file if it rewrote the file now."""
+    """Return an unused name, beside `path`, under which a restore saves the present file before it puts the
+    snapshot's copy there.
+    """
     return _unused_path(Path(path), f".cw-{tag}", root).name
 
 
@@ -186,7 +195,7 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, b
 
 
 def create(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
-    """Make a file with the owner, mode and time of a record.
+    """Create a file with the owner, mode and mtime in `record`; `fill` writes its contents.
 
     :param backup: the name to which an existing file is renamed; without one, FileExistsError is raised.
     """

@@ -33,10 +33,11 @@ _KINDS = {
 
 
 def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tuple[FileAction, str]:
-    """Decide what to do about a required path. Returns the action and the reason.
+    """Decide whether a folder, FIFO or socket path that criu needs is usable, must be recreated, or blocks
+    the restore. Returns the action and the reason.
 
     :param mode: the mode of what is there now; None if nothing is.
-    :param busy: somebody listens there.
+    :param busy: a process listens on a unix socket at that path.
     """
     is_right, kind = _KINDS[place.need]
     if mode is None:
@@ -57,7 +58,8 @@ def _lost_entries_text(place: RequiredPath) -> str:
 
 
 def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0) -> list[FileDecision]:
-    """Decide what to do about each required path. Nothing is changed.
+    """Decide for each folder, FIFO and socket path that criu needs whether it is usable, must be recreated,
+    or blocks the restore. Nothing is changed.
 
     :param owner: the uid of the job's owner. An earlier restore may have recreated another user's path with
         that uid.
@@ -82,7 +84,9 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
 
 
 def _as_file(place: RequiredPath) -> FileRecord:
-    """Wrap a required path in a file record, so that it is reported and refused together with the files."""
+    """Wrap a folder, FIFO or socket path that criu needs in a file record, so that it is reported and refused
+    together with the files.
+    """
     return FileRecord(0, place.path, os.O_RDONLY, 0, 0, place.mode, place.uid, place.gid)
 
 
@@ -117,7 +121,8 @@ def clear_modes(folder: Path) -> None:
 
 
 def resolve_socket_names(folder: Path, root: Root) -> None:
-    """Resolve symbolic links such as /var/run in the paths of unix sockets, for a criu that may follow none.
+    """Resolve symbolic links such as /var/run in the paths of unix sockets in criu's images, for a restore in
+    which criu is not allowed to follow links.
 
     :param folder: criu's images.
     """

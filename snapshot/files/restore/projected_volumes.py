@@ -23,7 +23,9 @@ _PATH = re.compile(rf"(.*?)/{_DATED}(/.*|)", re.ASCII)
 
 
 def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
-    """Map each of `paths` that lies in one of the kubelet's dated folders to its path in this container."""
+    """Map each of `paths` that lies in a ConfigMap, Secret or projected volume to its path in this container.
+    The kubelet names their real folder after the time, so it differs in every pod.
+    """
     found = {}
     for path in paths:
         if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only
@@ -35,7 +37,9 @@ def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
 
 
 def rename(folder: Path, paths: Mapping[str, str]) -> None:
-    """Put the result of :func:`new_paths` into criu's images in `folder`."""
+    """Replace the paths of files in criu's images in `folder`. `paths` maps each path in the old pod's
+    volumes to that in the new pod's.
+    """
     if not paths:
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")

@@ -2,9 +2,10 @@
 
 A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
 chose what to do. Four exceptions: a file opened for appending keeps its later lines, a missing file is
-recreated if its bytes are available, a log may start over, and a lock table that nobody uses is put back. No
-choice lets a job continue on a database or a half-written file that does not fit its memory.
-:mod:`.suggestions` adds to a refusal the choices that would work.
+recreated if its bytes are available, a log may start over, and a database's table of readers (such as
+SQLite's `-shm` file) that nobody uses is put back. No choice lets a job continue on a database or a
+half-written file that does not fit its memory. :mod:`.suggestions` adds to a refusal the choices that would
+work.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ class FilePolicy(Enum):
 
     REFUSE = "refuse"
     REWIND = "rewind"
-    """Truncate it to its size at the snapshot, and save the tail next to it."""
+    """Truncate a file that has grown to its size at the snapshot, and save the tail next to it."""
     KEEP = "keep"
-    """Leave it as it is now; a sequential writer continues at its new end."""
+    """Leave a changed file as it is now. If the job was writing at its end, it continues at the new end."""
     REDIRECT = "redirect"
     """Give the job a copy, as of the snapshot, in another folder."""
 
@@ -47,11 +48,11 @@ class FileAction(Enum):
     APPEND = "append"
     """The file is used as it is, whatever its size."""
     CREATE = "create"
-    """Recreated from the bytes in the snapshot, or from the file that it was renamed to."""
+    """The missing file is recreated from the snapshot's copy, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
     REWIND = "rewind"
     REWRITE = "rewrite"
-    """Replaced by a new file with the bytes in the snapshot; the current one is renamed."""
+    """The changed file is renamed to a backup, and the snapshot's copy takes its place."""
     KEEP = "keep"
     REDIRECT = "redirect"
     OLD_COPY = "old-copy"
@@ -76,17 +77,21 @@ class CurrentFile:
     """Whether the file still starts with the bytes that the snapshot knows; None if unknown."""
     sqlite: bool = False
     renamed_to: str = ""
-    """For a missing file: its inode's current path, if it still starts with the snapshot's bytes."""
+    """For a missing file: the path to which it was renamed, if it still starts with the bytes that it had at
+    the snapshot; else empty.
+    """
     folder_gone: bool = False
-    """For a missing file: its folder is missing too, and was not a temporary one."""
+    """For a missing file: whether its folder is missing too, and was not in /tmp, /run or on a tmpfs."""
     folder_newer: bool = False
-    """Its folder was made after the snapshot's file was last written, so it is another folder."""
+    """Whether the file's folder was created after the mtime that the snapshot has for the file, and so is not
+    the folder that the job wrote into.
+    """
     obstacle: str = ""
     """Why the file can't or must not be opened; empty if it may be."""
     inode: int = 0
     hdf5: bool = False
     in_use: bool = False
-    """For a lock table: some process has locked it."""
+    """For the file in which SQLite or LMDB lists a database's readers: whether some process has locked it."""
 
     @property
     def other_kind(self) -> str:
@@ -106,9 +111,11 @@ class FileDecision:
     unproven: bool = False
     """Whether the bytes that the file had at the snapshot could not be compared with its present ones."""
     source: str = ""
-    """The file whose first bytes it is created from, if the snapshot has no copy."""
+    """The path of the file from whose first bytes a missing file is recreated, if the snapshot has no copy:
+    the name that it was renamed to. Else empty.
+    """
     inode: int = 0
-    """The inode of the inspected file; 0 if there was none."""
+    """The inode number of the file that was at the path when the decision was made; 0 if there was none."""
 
     @property
     def creates(self) -> bool:
@@ -125,7 +132,9 @@ class FileDecision:
 def decide(
     record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind = FileKind.PLAIN
 ) -> FileDecision:
-    """Decide what to do with one file, given its primary record and its present state."""
+    """Decide what a restore does with one file, given what the snapshot has recorded of it and its present
+    state.
+    """
     if now.obstacle or now.other_kind:
         return FileDecision(record, FileAction.REFUSE, now.obstacle or f"it is {now.other_kind} now")
     if kind is FileKind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy

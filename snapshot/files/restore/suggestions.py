@@ -36,12 +36,13 @@ it, so a copy elsewhere is of no use.
 def with_suggestions(
     policy: FilePolicy, outcomes: Mapping[FilePolicy, Sequence[FileDecision]], kinds: Sequence[FileKind]
 ) -> list[FileDecision]:
-    """Return the decisions under `policy`, with each refusal extended by the policies that would work.
+    """Return a restore's decisions about the job's files under `policy`, the user's value of `--files`. Each
+    refusal also names the other values that would work.
 
-    One policy applies to all files. So a policy is suggested only if it accepts every file that any policy
+    One value applies to all files. So a value is suggested only if it accepts every file that any value
     accepts.
 
-    :param outcomes: under each policy, the decision about each file, in the order of `kinds`.
+    :param outcomes: for each value of `--files`, the decision about each file, in the order of `kinds`.
     """
     usable = [p for p in outcomes if p is not FilePolicy.REDIRECT or set(kinds).isdisjoint(_USED_BY_NAME)]
     accepted = {p: {at for at, d in enumerate(outcomes[p]) if d.act is not FileAction.REFUSE} for p in usable}

@@ -46,13 +46,19 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 LINKS_FILE = "links"
 _DELETED = " (deleted)"
 _LINKED, _GHOST = 0, 1
-"""Two of criu's remap types (criu/images/remap-file-path.proto)."""
+"""criu's `remap_type` for a deleted name that it restores from a hard link, and from a copy in its images
+(criu/images/remap-file-path.proto).
+"""
 _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
 """Matches the name that NFS gives to a deleted open file (criu/files-reg.c, is_sillyrename_name)."""
 _FIRST_COPY = 1 << 16
-"""The ids of our ghost files start above this; criu counts its own from 1."""
+"""The base of the ids that we give to the copies of deleted files (ghost files) that we add to criu's images.
+criu counts its own from 1.
+"""
 _MEMORY_DIVISOR = 4
-"""A copy may use at most the available memory divided by this."""
+"""A file whose name was deleted is copied into the snapshot only if its size is at most the available memory
+divided by this.
+"""
 
 InodeId = tuple[int, int]
 """A file's device and inode number."""
@@ -79,7 +85,7 @@ class LinkedFile:
     where: str
     """How the process holds the file, for messages: `fd 3 -> …` or `mapping …`."""
     path: Path
-    """A path by which we can open it."""
+    """A path in /proc/PID (`fd/N` or `map_files/RANGE`) by which we can open the file."""
     size: int
     mtime_ns: int
     written: bool
@@ -218,7 +224,8 @@ def _link_command(pid: int, one: LinkedFile) -> str:
 
 
 def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
-    """Before the pause: find the names that a dump will need, and copy the files that have none.
+    """Before the pause, find the remaining name of each file that the job holds by a deleted name. Copy the
+    read-only files for which none is found into criu's images.
 
     :param folder: where criu's images will be.
     """
@@ -243,8 +250,8 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
 
 
 def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
-    """Copy exactly this inode into a ghost file's image. The check matters: the job's user can point `file`
-    at what only root may read.
+    """Copy a deleted file into criu's images, after checking that `file` still leads to the inode `identity`.
+    The job's user could point it at what only root may read.
     """
     fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
     try:
@@ -262,7 +269,9 @@ def _named_line(identity: InodeId, name: str, *, written: bool) -> str:
 
 
 class _LinksFile:
-    """The parsed file `links`, which :func:`prepare` and our library in criu have written."""
+    """The parsed file `links` beside criu's images. For each file that the job holds by a deleted name, it
+    has the remaining name or the id of a copy. :func:`prepare` and our library in criu write it.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.names: dict[InodeId, str] = {}
@@ -289,7 +298,8 @@ class _LinksFile:
 
 
 def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) -> list[Finding]:
-    """Replace criu's links with the files' remaining names, while the job is stopped.
+    """In criu's images, give each file that the job holds by a deleted name its remaining name, or a copy, in
+    place of the temporary hard link that criu has recorded. Call it while the job is stopped.
 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
@@ -360,5 +370,7 @@ def _name_of(notes: _LinksFile, root: Root, deleted: str, identity: InodeId) -> 
 
 
 def written_paths(folder: Path) -> set[str]:
-    """Return the paths that :func:`prepare` found for files which the job may change through a mapping."""
+    """Return the remaining names of the files that the job holds by a deleted name and can write, as
+    :func:`prepare` found them before the pause.
+    """
     return _LinksFile(folder).written

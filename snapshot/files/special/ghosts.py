@@ -23,18 +23,22 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, stat_path
 
 _GHOST = 1
-"""The remap type of a ghost file (criu/images/remap-file-path.proto)."""
+"""The `remap_type` with which criu marks a deleted file whose bytes are in its images
+(criu/images/remap-file-path.proto).
+"""
 
 
 _MAGIC = struct.pack("<II", 0x54564319, 0x52583605)
-"""criu/include/magic.h: IMG_COMMON_MAGIC, GHOST_FILE_MAGIC."""
+"""The first bytes of criu's image of a deleted file: IMG_COMMON_MAGIC and GHOST_FILE_MAGIC
+(criu/include/magic.h).
+"""
 _SIZE = struct.Struct("<I")
 
 
 def write_image(folder: Path, number: int, file: Path) -> None:
-    """Write the image of a ghost (criu/files-reg.c, dump_ghost_file).
+    """Write criu's image of a deleted file, which criu calls a ghost (criu/files-reg.c, dump_ghost_file).
 
-    :param number: the ghost's id in its remap entries.
+    :param number: the id by which remap-fpath.img refers to this image.
     :param file: the source of its bytes, owner, mode and times.
     """
     with file.open("rb") as source:
@@ -59,12 +63,12 @@ def _write(path: Path, entry: Any, content: BinaryIO) -> None:
 
 
 def read_header(folder: Path, number: int) -> Any:
-    """Return the header of a ghost file's image, which has its owner and mode."""
+    """Return the header of criu's image of a deleted (ghost) file, which has the file's owner and mode."""
     return images.head(_image(folder, number), "ghost_file", "ghost_file_entry")
 
 
 def replace_header(folder: Path, number: int, entry: Any) -> None:
-    """Replace the header of a ghost file's image, and keep its contents."""
+    """Replace the header of criu's image of a deleted (ghost) file, and keep the file's contents."""
     with (path := _image(folder, number)).open("rb") as old:
         old.seek(len(_MAGIC))
         old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
@@ -73,14 +77,18 @@ def replace_header(folder: Path, number: int, entry: Any) -> None:
 
 
 def ghost_ids(folder: Path) -> dict[int, int]:
-    """Return the ghost id of each deleted file in the images in `folder`, by the file's id."""
+    """Map the id of each deleted file in criu's images in `folder` to the number of the image that has its
+    bytes (ghost-file-N.img).
+    """
     path = folder / "remap-fpath.img"
     remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
     return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
 
 
 def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
-    """Return the temporary paths at which criu creates the ghost files of the images in `folder`."""
+    """Return the temporary paths at which criu recreates the job's deleted files when it restores the images
+    in `folder`.
+    """
     if not (remaps := ghost_ids(folder)):
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -96,7 +104,7 @@ def make_names_unique(folder: Path, tree: int) -> None:
     """Give one tree's deleted files names that no other tree uses. criu recreates a ghost file under its old
     name, so trees that share a file system would collide there.
 
-    :param tree: its number in the job; the first keeps the names.
+    :param tree: the tree's number in the job; tree 0 keeps its names.
     """
     if not tree or not (deleted := images.remapped(folder)):
         return
@@ -124,7 +132,9 @@ def _is_folder(path: Path, root: Root) -> bool:
 
 
 def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = None) -> None:
-    """Remove the ghosts that a restore left behind. No restore of these images may be running."""
+    """Remove the temporary files (`*.ghost`) that criu created for the job's deleted files and left behind.
+    No restore of the same images may be running.
+    """
 
     def each() -> None:
         for ghost in ghosts:

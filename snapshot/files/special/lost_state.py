@@ -38,7 +38,9 @@ _LOSSES = {
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Before the take: report state that any take would lose. Linux shows EFD_SEMAPHORE since 6.5."""
+    """Before a take, warn about each eventfd of a process that has EFD_SEMAPHORE, because criu restores it
+    without that flag. Linux shows the flag since 6.5.
+    """
     for d in one.descriptors:
         if d.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(one.member.pid, d.fd):
             yield Finding(
@@ -51,8 +53,9 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
 
 
 def findings_after_dump(folder: Path) -> list[Finding]:
-    """After the pause: report what was lost at the instant of the snapshot, from criu's images and log in
-    `folder`."""
+    """After the pause, warn about descriptor state that the snapshot lacks, such as unread inotify events or
+    UDP datagrams. It reads criu's images and log in `folder`.
+    """
     log = (folder / "dump.log").read_text(errors="replace")
     events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
     files = images.load(folder / "files.img", "fdinfo", "file_entry")

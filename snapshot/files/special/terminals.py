@@ -21,8 +21,9 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
 _MAX_INDEX_GAP = 32
-"""criu gets a terminal's number by opening new ones until it comes up, and only if it is less than this far
-above the lowest free one (criu/tty.c, __pty_open_ptmx_index)."""
+"""How far above the lowest free number in /dev/pts criu can restore a terminal (exclusive). It opens new
+terminals until the wanted number comes up (criu/tty.c, __pty_open_ptmx_index).
+"""
 
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
@@ -76,7 +77,9 @@ def _controlling_terminal(pid: int) -> str:
 
 
 def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
-    """Choose new numbers for the terminals in `own` that criu could not get while `taken` are in use."""
+    """Map each of the job's /dev/pts numbers (`own`) that criu could not get on this node to one that it can.
+    `taken` are the numbers in use.
+    """
     lowest = next(number for number in count() if number not in taken)
     free = {number for number in range(lowest, lowest + _MAX_INDEX_GAP) if number not in taken}
     # Start at the top: a terminal opened meanwhile gets the lowest number.

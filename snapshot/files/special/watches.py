@@ -41,9 +41,11 @@ _WATCH = re.compile(
 _MINOR_BITS = 20
 SUBSTITUTE_PREFIX = "/dev/shm/.cw-watched-"
 _IRMAP_CACHE_MAGIC = 0x57004059
-"""The magic number of criu's path cache (criu/include/magic.h)."""
+"""The magic number of irmap-cache, the file in which criu looks up the path of a watched inode
+(criu/include/magic.h).
+"""
 _MAX_SEARCHED = 100_000
-"""How many names the search checks below one folder before it stops."""
+"""How many names the search for a watched file's inode checks below one folder before it gives up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,8 +181,8 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
 
 
 def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
-    """Write the paths that criu can't find into its path cache in `folder`, before the pause. criu verifies
-    them.
+    """Before the pause, search for the watched files that criu can't find by their file handles, and write
+    their paths to criu's irmap-cache in `folder`. criu verifies them.
     """
     found: dict[InotifyWatch, str] = {}
     for member in members:
@@ -224,8 +226,8 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
 
 
 def substitutes(folder: Path, root: Root) -> list[Path]:
-    """Return the files that :func:`substitute_missing` created in a container. Delete them when the
-    job runs.
+    """Return the empty files that a restore created in a container in place of missing watched files. Delete
+    them when the job runs.
     """
     if not isinstance(root, ContainerRoot):
         return []

@@ -8,7 +8,9 @@ from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
 from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 
 SMALL_BYTES = 1 << 20
-"""A file on a disk up to this size is copied whatever the settings say (0.7 ms)."""
+"""The size up to which a writable file on a disk is copied in the pause, whatever the settings say. Copying
+this much takes 0.7 ms.
+"""
 _SMALL_TOTAL_BYTES = 8 << 20
 
 
@@ -25,7 +27,7 @@ def within_budget(records: Iterable[FileRecord], budget: int) -> list[FileRecord
 def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
     """Choose the writable files that are always copied: small ones, and those on a tmpfs.
 
-    :param in_memory: device numbers of the tmpfs.
+    :param in_memory: device numbers of the job's tmpfs mounts.
     """
     written = [r for r in primary_records(records) if r.writable and r.ino]
     on_disk = [r for r in written if r.dev not in in_memory and r.size <= SMALL_BYTES]
@@ -36,11 +38,11 @@ def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> li
 def large_files_to_copy(
     records: Sequence[FileRecord], in_memory: Collection[int], outputs: Collection[str], budget: int
 ) -> list[FileRecord]:
-    """Choose the other writable files that fit into `budget` bytes. Those that can't be rewound without a
-    copy come first. Logs, appended files and databases are skipped: a copy of them would make no snapshot
-    restorable.
+    """Choose which large writable files on a disk are copied in the pause, within `budget` bytes. Files that
+    the job overwrites come first, since truncating can't bring them back. Logs, appended files and databases
+    are skipped: a copy of them would make no snapshot restorable.
 
-    :param outputs: where the root's stdout and stderr go.
+    :param outputs: where the root process's stdout and stderr go.
     """
     chosen, paths = {r.path for r in small_files(records, in_memory)}, {r.path for r in records}
     wanted = [

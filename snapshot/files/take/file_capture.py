@@ -44,10 +44,12 @@ _FULL_DIGEST_BYTES = 64 << 20
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
 _PROVEN_TOTAL_BYTES = 1 << 30
-"""The limit on files that are written in place and hashed whole before the pages are read (0.5 s)."""
+"""The limit on the total size of the files that the job may overwrite and that a take hashes whole right
+after the pause, before it reads the job's memory. Hashing this much takes 0.5 s.
+"""
 _VOLATILE_TOTAL_BYTES = 64 << 20
-"""The limit on files in /tmp, /run and /dev/shm that are copied after the pause. It is enough for unpacked
-libraries and compiled kernels; data sets stay out.
+"""The limit on the total size of the files in /tmp, /run and /dev/shm that are copied after the pause. It is
+enough for unpacked libraries and compiled kernels; data sets stay out.
 """
 _HELD_FILES = 256
 """How many files are kept open for copying after the pause; each costs a descriptor. The newest are chosen,
@@ -106,7 +108,9 @@ class CapturedFiles:
 
     records: list[FileRecord]
     carried: dict[str, FileContents]
-    """The contents of the files that the snapshot stores, by stream name."""
+    """The contents of the files that the snapshot stores, by the name under which each is stored, such as
+    `file/3`.
+    """
     held: dict[str, Path] = field(default_factory=dict)
     """For files that are copied after the pause, a path through our own descriptor, which works even after
     the job has deleted the file.
@@ -145,7 +149,7 @@ def capture_in_pause(
     :param mapped: files that are mapped shared and writable.
     :param left: returns the time left in the pause.
     :param large: chooses the large files to copy; without it, none is.
-    :param holding: owns the descriptors behind :attr:`CapturedFiles.held`.
+    :param holding: owns the descriptors that we keep open to copy files after the pause.
     :raises PauseSpentError: reading would make the pause too long.
     """
     groups = group_by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
@@ -177,8 +181,8 @@ def capture_in_pause(
 
 
 def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
-    """Return the records that have been completed by stat(2). That leaves out libraries, which are most of a
-    job's files.
+    """Return the records of the files on which the take has called stat(2) in the pause. That leaves out
+    libraries, which are most of a job's files.
     """
     return [record for group in groups.values() if group[0].ino for record in group]
 
@@ -223,7 +227,7 @@ def capture_after_pause(
     """Copy or hash the files that the job is likely to delete, rename or extend soon. Call it right after the
     pause.
 
-    :param outputs: where the root's stdout and stderr go.
+    :param outputs: where the root process's stdout and stderr go.
     :param began: the job's start, in seconds since 1970. It has not written to a file that is older.
     :param goes_on: the job keeps running after the take.
     :raises SharedFileMissedError: a mapped file on a tmpfs was not copied in the pause.
@@ -273,7 +277,8 @@ def _copy_volatile(
 def complete_from_precopy(
     earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root
 ) -> CapturedFiles:
-    """Complete the result of :func:`capture_in_pause` during a migration's pause, without hashing anything.
+    """Complete the records of a job's files during a migration's pause, without hashing anything: reuse the
+    pre-copy's records, and copy the other files in /tmp, /run and /dev/shm.
 
     :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
     """
@@ -296,7 +301,7 @@ def _version(record: FileRecord) -> object:
 def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
     """Hash the bytes that a file had at the snapshot, following the file if it has been renamed.
 
-    :param unchanged: give up if its size or time differ from the record's. Without that, the digest merely
+    :param unchanged: give up if its size or time differ from the record's. Without that, the hash merely
         distinguishes a growing file from a later file of the same name.
     """
     with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:

@@ -24,11 +24,15 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _MEMORY_DIVISOR = 4
-"""The copies may use our available memory divided by this."""
+"""The copies of a job's large files, which we hold in memory, may use our available memory divided
+by this.
+"""
 
 
 def copy_budget(carry_size: int) -> int:
-    """Return how many bytes may be copied: the setting `carry_size`, limited by our available memory."""
+    """Return how many bytes of a job's large writable files a take may copy in the pause: the setting
+    `carry_size`, limited by our available memory.
+    """
     room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
     return min(carry_size, room // _MEMORY_DIVISOR)
 
@@ -46,7 +50,7 @@ class LargeFiles:
         self._expected: list[FileRecord] = []
         self._buffers: dict[str, memoryview] = {}
         self.outputs: Collection[str] = ()
-        """Where the root's stdout and stderr go."""
+        """The paths to which the stdout and stderr of the job's root process go."""
         self.protected: set[mtimes.FileVersion] = set()
         """The mapped files whose next change will show in their mtime; see :func:`.mtimes.write_protect`."""
 
@@ -75,7 +79,9 @@ class LargeFiles:
             )
 
     def choose(self, records: Sequence[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
-        """Choose the large files that fit the budget; see :func:`.copy_selection.large_files_to_copy`."""
+        """Choose the large writable files to copy in the pause, within the setting `carry_size`; see
+        :func:`.copy_selection.large_files_to_copy`.
+        """
         return (
             copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
             if self._budget
@@ -83,8 +89,8 @@ class LargeFiles:
         )
 
     def buffer_for(self, path: str) -> memoryview | None:
-        """Hand over the buffer that was prefetched for a file, if there is one. A second call
-        returns None.
+        """Return the buffer into which a file was read before the pause, for the copy in the pause to reuse;
+        None if there is none, or on a second call.
         """
         return self._buffers.pop(path, None)
 

@@ -13,12 +13,16 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 
 _BUDGET_BYTES = 1 << 30
-"""The search's limit, in bytes of memory times the number of names: about half a second."""
+"""The limit on the search of a job's memory for folder names, in bytes searched times the number of names:
+about half a second.
+"""
 _PIECE_BYTES = 1 << 20
 _SCAN_BYTES = 1 << 30
 """How many bytes of address space one scan of the pagemap covers."""
 _SCAN_COST = 512
-"""A scan of the pagemap costs as much as searching its range divided by this: it has 8 bytes for a page."""
+"""The divisor that turns the size of an address range into the cost of reading its pagemap, counted in bytes
+searched: the pagemap has 8 bytes for each page of 4 KiB.
+"""
 _NAME_MAX = 255
 
 
@@ -50,8 +54,8 @@ def search(
 
 
 def _pieces(pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the written pages of an address range in overlapping pieces, each with its cost. No other page is
-    faulted in.
+    """Yield the contents of the pages that a process has written in an address range, in overlapping pieces,
+    each with the bytes to charge to the search's budget. No other page is faulted in.
     """
     with Pagemap(pid) as pagemap, (procfs.PROC / str(pid) / "mem").open("rb", buffering=0) as memory:
         for low in range(start, end, _SCAN_BYTES):

@@ -23,7 +23,9 @@ seconds.
 WRITE_PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
 """File systems on which fdatasync is known to write-protect mapped pages."""
 _WRITTEN_BACK = 60 * SECOND
-"""Twice the default of vm.dirty_expire_centisecs: after it, fdatasync finds nothing to do."""
+"""The age of an mtime, in nanoseconds, after which we assume that the file has no dirty pages for fdatasync
+to write. It is twice the default of vm.dirty_expire_centisecs.
+"""
 _FLUSHED_BYTES = 256 << 20
 """The limit on the total size of possibly dirty files that are written back. It bounds the wait before the
 pause.
@@ -39,8 +41,9 @@ def is_past(file_time_ns: int, now_ns: int) -> bool:
 
 
 def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[FileVersion]:
-    """Write mapped files back, so that the next store to any page sets their time. A file that still has one
-    of the returned versions at the stop can't change unnoticed afterwards.
+    """Call fdatasync on mapped files, which write-protects their pages, so that the next store updates their
+    mtime. Returns each protected file's device, inode and mtime. A file that still has these in the pause
+    can't change unnoticed afterwards.
 
     :param devices: device numbers of the file systems in :data:`WRITE_PROTECTING`.
     """

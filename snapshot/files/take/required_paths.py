@@ -31,7 +31,7 @@ _ESTABLISHED = 1
 """The state of a connected socket (include/net/tcp_states.h). An accepted one has its listener's name."""
 _SOCK_DGRAM = 2
 _EXTERNAL = 1
-"""USK_EXTERN (criu/sk-unix.c): belongs to a process outside the job."""
+"""criu's flag for a unix socket that belongs to a process outside the job (USK_EXTERN, criu/sk-unix.c)."""
 
 _PRIVATE = 0o700
 _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
@@ -39,7 +39,7 @@ _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
 above it.
 """
 _MAX_COUNTED = 1000
-"""Stop counting a folder's entries at this number."""
+"""How many entries of a folder are examined at most, when we count those that the snapshot lacks."""
 
 
 class PathKind(StrEnum):
@@ -72,7 +72,9 @@ class RequiredPath:
     entries: int = 0
     """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
     guessed: bool = False
-    """Whether it may belong to another job, in which case it causes no warning. Not stored."""
+    """Whether this is a temporary folder that we only guess to be the job's. It may be another job's, so it
+    causes no warning. The snapshot does not store this flag.
+    """
 
     @property
     def volatile(self) -> bool:
@@ -133,8 +135,8 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
 def inspect_paths(
     places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
 ) -> list[RequiredPath]:
-    """Add owner, mode and the count of lost entries to the paths, and add the folders that contain them and
-    the job's files.
+    """Complete the folders, FIFOs and socket paths that criu needs with their owner, mode, and number of
+    entries that the snapshot lacks. Also add the folders that contain them and the job's files.
 
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
@@ -211,7 +213,9 @@ def birth_time(file: Path | PathHandle) -> float | None:
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
-    """Read the required paths from a tree's metadata. Older snapshots name only folders and sockets."""
+    """Read from a tree's metadata the folders, FIFOs and socket paths that criu needs. Older snapshots name
+    only folders and sockets.
+    """
     if "places" in metadata:
         return [RequiredPath.from_json(place) for place in metadata["places"]]
     found = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}

@@ -24,7 +24,9 @@ _PRIVATE = 0o700
 MAX_NAMES = 100_000
 """How many entries are examined in TMPDIR, which others fill too, and again inside the job's own folders."""
 _FOLDER_COST = 10
-"""A folder counts as this many names, because it is also inspected."""
+"""How many directory entries a folder counts as, toward the limit on the search of TMPDIR. It costs more than
+a file, because its owner and creation time are read too.
+"""
 _MAX_GUESSES = 64
 _MAX_SUBFOLDERS = 256
 
