@@ -1,4 +1,6 @@
-"""The built-in inputs, each with its origin, and the published results that they should lead to."""
+"""The built-in example inputs of the goodput simulator, each with its source, and the results that others
+have published for them.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,8 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class GoodputInput:
-    """An input value as the file spells it, with its origin. A `fitted` one was chosen to match a published
-    result.
+    """One input of the goodput simulator, as text, and where its value comes from. The origin `fitted` means
+    that it was chosen to reproduce a published result.
     """
 
     value: str
@@ -20,8 +22,8 @@ class GoodputInput:
 
 @dataclass(frozen=True, slots=True)
 class PublishedResult:
-    """A result that others have published for a strategy, and the model and field of ours that correspond to
-    it.
+    """A figure that others have published for one way to handle failures (`strategy`, such as checkpoints),
+    and which of our estimates (`model`, `field`) to compare it with.
     """
 
     strategy: str
@@ -117,4 +119,6 @@ PUBLISHED: Mapping[str, tuple[PublishedResult, ...]] = {
         PublishedResult("checkpoints+migration", "linear", "loss", 0.103),
     ),
 }
-"""The published results for each example. They are printed beside ours; the models never see them."""
+"""The results that others have published for each built-in example of the goodput simulator. They are printed
+beside ours, and never enter our calculation.
+"""

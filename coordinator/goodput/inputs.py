@@ -105,7 +105,7 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class GoodputInputs:
-    """The inputs of a built-in example, with the user's changes applied."""
+    """The inputs of the goodput simulator: those of a built-in example, with the user's changes applied."""
 
     example: str
     values: Mapping[str, GoodputInput]
@@ -116,7 +116,9 @@ class GoodputInputs:
         return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
 
     def published(self) -> tuple[PublishedResult, ...]:
-        """Return the published results for these inputs; none once more than the seed is changed."""
+        """Return the results that others have published for this built-in example; none if the user has
+        changed any input but the random seed.
+        """
         changed = {name for name, given in self.values.items() if given.origin == "yours"}
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
 
@@ -152,8 +154,8 @@ def read_inputs(path: Path) -> GoodputInputs:
 
 
 def parse_inputs(text: str, path: Path) -> GoodputInputs:
-    """Parse goodput inputs. A value that equals the example's keeps its origin, so a fitted one stays
-    labelled.
+    """Parse the YAML inputs of the goodput simulator. A value that equals the built-in example's keeps the
+    example's note on where it comes from, so one chosen to match a published result is still marked as such.
 
     :raises GoodputInputsError: lists all errors.
     """

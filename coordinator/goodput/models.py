@@ -16,7 +16,9 @@ from typing import Literal
 from cw_snapshot.coordinator.policy.schedule.interval import choose_interval, lost_fractions
 
 MAX_FAILURES = 5000
-"""The largest `work / mtbf`. With the next three constants, it limits a simulation to a million failures."""
+"""The most failures that a simulated job may expect: its run time divided by the mean time between failures.
+With the limits on repetitions and slowdown, this keeps a simulation within a million failures.
+"""
 _SLOWEST = 10
 _FEWEST_RUNS = 20
 _SAMPLE = 20_000
@@ -27,7 +29,10 @@ Interval = float | Literal["optimal", "off"]
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The parsed inputs of the models; inputs.py describes each. `mtbf` is that of the whole job."""
+    """The job and cluster that the goodput simulator models: size, failure rate, and the costs of
+    checkpoints, snapshots and migration. inputs.py describes each field. `mtbf` is the mean time between
+    failures of the whole job.
+    """
 
     gpus: int
     gpus_per_node: int
@@ -68,8 +73,9 @@ class _Strategy:
 
 @dataclass(frozen=True, slots=True)
 class LossEstimate:
-    """The loss that one model estimates. `loss`, its `parts` and its 95% `margin` are shares of the paid GPU
-    time.
+    """An estimate of the GPU time that a job loses to failures and to guarding against them. The total
+    (`loss`), its split by cause (`parts`) and its 95% margin of error (`margin`) are fractions of the paid
+    GPU time.
     """
 
     loss: float
@@ -83,9 +89,11 @@ class LossEstimate:
 
 @dataclass(frozen=True, slots=True)
 class StrategyResult:
-    """Both models' estimates for one strategy.
+    """The GPU time lost with one way to handle failures (checkpoints, snapshots, migration or a mix), both
+    simulated and by a linear formula.
 
-    An estimate is None if the loss exceeds 90%. The interval is None if the job never saves its state.
+    An estimate is None if the loss exceeds 90%. The interval between saves is None if the job never saves its
+    state.
     """
 
     strategy: str
@@ -95,7 +103,9 @@ class StrategyResult:
 
 
 def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
-    """Estimate the loss of each strategy that the inputs allow, with both models."""
+    """Estimate the GPU time lost with each way to handle failures that the inputs enable (checkpoints,
+    snapshots, migration), both by simulation and by a linear formula.
+    """
     return [
         StrategyResult(
             s.name, s.interval if s.interval < fleet.work else None, _simulate(fleet, s), _linear(fleet, s)
@@ -105,7 +115,9 @@ def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
 
 
 def best_strategies(results: list[StrategyResult]) -> list[str]:
-    """Return the strategy with the least simulated loss, then those within the simulation's margin of it."""
+    """Return the name of the way to handle failures that lost the least GPU time in the simulation, then of
+    those within the margin of error of it.
+    """
     ranked = sorted(((r.simulated, r.strategy) for r in results if r.simulated), key=lambda e: e[0].loss)
     if not ranked:
         return []
@@ -139,7 +151,9 @@ def _optimal(fleet: Fleet, pause: float, lag: float, moved: float) -> float:
 
 
 def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
-    """Estimate the loss as failure rate times mean cost of a failure, as the published calculators do."""
+    """Estimate the lost GPU time as failure rate times mean cost of a failure, as vendors' published
+    calculators do.
+    """
     paused, redone = lost_fractions(
         s.interval, s.pause, fleet.mtbf / (1 - s.moved) if s.moved < 1 else math.inf
     )
@@ -160,7 +174,9 @@ def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
 
 
 def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
-    """Run the job from start to end, often enough to see about `_SAMPLE` failures."""
+    """Estimate the lost GPU time by simulating the whole job repeatedly, until about `_SAMPLE` failures have
+    occurred. Return None if over 90% is lost.
+    """
     random = Random(fleet.seed)  # noqa: S311
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
     budget = runs * fleet.work * _SLOWEST
@@ -222,7 +238,9 @@ def _run(
 
 
 def _estimate(fleet: Fleet, shares: dict[str, float], margin: float, failures: float) -> LossEstimate:
-    """Turn shares of the job's time into shares of all that is paid for, spares included."""
+    """Build a loss estimate: convert the lost fractions of the job's time into fractions of all paid GPU
+    time, which includes the spares.
+    """
     working = fleet.gpus / fleet.paid_gpus
     parts = {name: share * working for name, share in shares.items()} | {"spares": 1 - working}
     loss = sum(parts.values())

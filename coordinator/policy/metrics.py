@@ -50,9 +50,10 @@ at 1.
 
 
 class PolicyMetrics:
-    """The metrics of all watched jobs.
+    """The Prometheus metrics of all jobs that a policy selects.
 
-    :param supervisors: a live view of the jobs whose policy heals.
+    :param supervisors: the state of each job that is recovered or migrated automatically; read at each
+        update.
     :param recoverable: for some jobs, when their newest snapshot in the agents' caches was taken.
     """
 
@@ -130,7 +131,9 @@ def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:
 
 
 def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
-    """Yield the metrics of jobs whose policy heals. Unlike the others, they stay while a job is down."""
+    """Yield the Prometheus metrics about automatic recovery and migration. Unlike a job's other metrics, they
+    are still exported while it is down.
+    """
     found: dict[str, Metric] = {}
     for supervisor in supervisors:
         if not (supervisor.whole or supervisor.issues) and supervisor.state.watched is None:

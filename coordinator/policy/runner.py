@@ -1,7 +1,8 @@
-"""The policy runner: the main loop of `policy run`, which starts each job's tasks when they are due.
+"""The policy runner: the main loop of `policy run`, which starts each job's takes, verifications and drills
+when they are due.
 
-Every few seconds it polls the jobs and the policy file, starts due work as tasks, and sleeps. It saves its
-state before and after each run, so a successor can take over however it exits.
+Every few seconds it polls the jobs and the policy file, starts due work as asyncio tasks, and sleeps. It
+saves its state before and after each piece of work, so a new runner can take over however this one exits.
 """
 
 from __future__ import annotations
@@ -41,17 +42,19 @@ from cw_snapshot.errors import CwError, ExitCode
 POLL_INTERVAL = timedelta(seconds=5)
 """The polling interval for the jobs and the policy file."""
 PRUNE_INTERVAL = timedelta(hours=25)
-"""The interval between prunes. Each frees what the previous one marked for deletion, which gives a grace
-period of a day.
+"""The interval between prunes of the repository. Each frees the unused data that the previous one marked for
+deletion, which gives a grace period of a day.
 """
 _POLL_CPU_DIVISOR = 100
-"""Polling uses at most one part in this many of a core, however many jobs there are."""
+"""The least ratio of the wait between two polls of the jobs to the CPU time of one poll. 100 keeps polling
+within 1% of a core, however many jobs there are.
+"""
 _LAST_TAKE = "last take"
 """The name of the asyncio tasks that take a job before its node is preempted. A shutdown lets them finish."""
 _LATE = 60.0
-"""Seconds of delay after which the runner warns that takes are queueing."""
+"""How many seconds late a take may start before the runner warns that too many are due at once."""
 _CHECK_CONCURRENCY = 1
-"""The concurrency limit for verifications, and for drills."""
+"""How many snapshot verifications may run at once, and likewise how many drills."""
 
 
 class PolicyRunsError(CwError):
@@ -94,12 +97,16 @@ class RunnerDeps:
     """The runner's dependencies; tests and benchmarks replace them."""
 
     find_jobs: Callable[[Instant, Callable[[str], None]], list[RunningJob]]
-    """Lists the running jobs. It reports the problems of single jobs to its callback."""
+    """A function that lists the running jobs. It passes the error of any one job to the callback that it is
+    given.
+    """
     executor: Callable[[PolicyDocument], TaskExecutor]
     state_store: StateStore
     log: Callable[[str], None]
     metrics: Callable[[dict[str, PolicyJobState], set[str]], None] = lambda *_: None
-    """Receives the state of each job and the set of watched jobs after each poll."""
+    """A function that updates the Prometheus metrics after each poll. It gets each job's saved state, and the
+    ids of the jobs that a policy selects.
+    """
     now: Callable[[], Instant] = Instant.now
     poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
@@ -107,7 +114,7 @@ class RunnerDeps:
 
 @dataclass(slots=True)
 class PolicyRunner:
-    """Protects jobs according to one policy file.
+    """The daemon that takes, verifies, drills, recovers and migrates jobs according to one policy file.
 
     :raises PolicyFileError, PolicyFileOpenError: the initial file is unusable. If a reload fails, the runner
         logs that and keeps the last good file.
@@ -119,7 +126,9 @@ class PolicyRunner:
     _stamp: tuple[int, int, int] | None = field(init=False)
     _tables: dict[PolicyTask, Timetable] = field(init=False)
     _job_states: dict[str, PolicyJobState] = field(default_factory=dict)
-    """The state of each job that is watched or has a run in progress."""
+    """The last task times and statistics of each job that a policy selects, or that has a task in
+    progress.
+    """
     _rules: dict[str, JobRules] = field(default_factory=dict)
     _executor: TaskExecutor = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -135,11 +144,13 @@ class PolicyRunner:
     _noticed: bool = False
     """Whether a preemption notice arrived before the first poll had found the jobs."""
     _pod_notices: set[tuple[str, int, str]] = field(default_factory=set)
-    """The job, incarnation and trigger of each pod trigger that was active at the last poll."""
+    """The pod evictions and node drains seen at the last poll, as (job, incarnation, trigger), so that each
+    causes only one take.
+    """
     _crowded: bool = False
     """Whether takes are starting late because too many are due at once."""
     _problems: list[str] = field(default_factory=list)
-    """The problems that the last poll reported."""
+    """The error messages of the last poll of the jobs, kept so that the next poll does not log them again."""
 
     def __post_init__(self) -> None:
         self._stamp = _file_stamp(self.path)
@@ -185,7 +196,7 @@ class PolicyRunner:
         self._woken.set()
 
     def reload(self) -> None:
-        """Reload the policy file. Runs in progress are unaffected."""
+        """Have the main loop read the policy file again. Takes and other tasks in progress are unaffected."""
         self._reload = True
         self._woken.set()
 
@@ -214,7 +225,9 @@ class PolicyRunner:
         task.add_done_callback(self._tasks.discard)
 
     async def _poll(self) -> None:
-        """Poll the policy file and the jobs."""
+        """Reload the policy file if it has changed, list the running jobs, and set the time of the
+        next poll.
+        """
         begun = time.process_time()
         try:
             await self._poll_once()
@@ -263,7 +276,9 @@ class PolicyRunner:
     def _update_timetables(
         self, jobs: Sequence[RunningJob], now: Instant, log: Callable[[str], None]
     ) -> None:
-        """Pass the running jobs and their policies to the timetables."""
+        """Match the running jobs to their policies, and update the queues of planned takes, verifications,
+        drills and prunes.
+        """
         before = set(self._tables[PolicyTask.TAKE].jobs)
         self._rules = assign_rules(self._document, jobs)
         watched: dict[PolicyTask, dict[str, ScheduledJob]] = {task: {} for task in PolicyTask}
@@ -376,7 +391,7 @@ class PolicyRunner:
             self.deps.log(f"{job}: its history can't be saved: {error}")
 
     async def _sleep(self) -> None:
-        """Sleep until a run is due, a run ends, or it is time to poll."""
+        """Sleep until a take or other task is due or ends, or it is time to poll the jobs."""
         now = self.deps.now()
         wakes = [t for table in self._tables.values() if (t := table.next_wakeup()) is not None]
         waits = [ticks - now.ticks for ticks in wakes]

@@ -25,19 +25,20 @@ _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
 LOW_PRIORITY_CLI_ARGV = (sys.executable, "-I", "-S", "-c", _NICE, *CLI_ARGV)
 """The argv prefix of our I/O- and CPU-heavy commands, which yield the CPU to this node's jobs."""
 _KILL_DELAY = 2 * deadlines.GIVE_UP
-"""After SIGTERM a take resumes its job, which may take criu a long time. Only after this delay is the take
-killed; its guard does the rest."""
+"""How long a command gets between SIGTERM and SIGKILL. It is long because an aborted take first resumes its
+job, which may take criu a long time. If the take is killed, its guard does the rest.
+"""
 _MAX_STDERR = 2000
 """How many characters of a command's error output to keep."""
 _MAX_STDOUT = 16 << 20
-"""How many bytes of a command's output to keep; enough for our largest document."""
+"""How many bytes of a command's stdout to keep; enough for the largest `--json` output of our commands."""
 _DRAIN_TIMEOUT = timedelta(seconds=1)
 """How long to wait for a command's last output: surviving children may keep the pipe open."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The result of a command."""
+    """The exit status and output of a subprocess of the policy runner: one of our commands, or a hook."""
 
     code: int
     document: Mapping[str, Any]

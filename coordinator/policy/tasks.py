@@ -35,7 +35,9 @@ _RETENTION_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.keeping")
 _WEBHOOK_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
 _SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
-"""The exit codes of a verification or drill that put the snapshot at fault. An unreachable store does not."""
+"""The exit codes of a verification or drill that mean that the snapshot itself is bad, as opposed to, say, an
+unreachable store.
+"""
 _MACHINE_FAULTS = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
 _RETENTION_TIMEOUT = timedelta(minutes=30)
 """The time limit for retention: one listing, plus one deletion per expired snapshot."""
@@ -43,8 +45,8 @@ _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
 _WEBHOOK_TIMEOUT = timedelta(seconds=10)
 _HOOK_KILL_DELAY = timedelta(seconds=3)
-"""How long a timed-out hook gets to exit. It has no job to resume, and the node may be about to be
-preempted.
+"""How long a timed-out hook gets between SIGTERM and SIGKILL. It is short: unlike a take, a hook has no job
+to resume, and the node may be about to be preempted.
 """
 _JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone"}
 
@@ -53,23 +55,27 @@ Log = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class _TaskRun:
-    """One task for one job."""
+    """One execution of a policy task, such as a take or a drill, with the job's rules and statistics."""
 
     task: str
-    """A value of :class:`PolicyTask`, or "retention"."""
+    """The name of the task: "take", "verify", "drill" or "retention"; for an event about automatic recovery
+    or migration, its cause.
+    """
     job: str
     rules: JobRules
     why: str
     stats: JobStats
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
-        """Return the event sent to hooks and webhooks."""
+        """Build the JSON document that tells the policy's hooks and webhook about an event of this task."""
         known = {"job": self.job, "policy": self.rules.policy, "why": self.why}
         return {"schema": SCHEMA, "event": event, **known, **more}
 
 
 class TaskExecutor(ABC):
-    """The interface through which the runner executes due tasks."""
+    """The interface through which the policy runner executes a take, verification, drill or prune that is
+    due.
+    """
 
     @abstractmethod
     async def execute(
@@ -82,10 +88,11 @@ class TaskExecutor(ABC):
 
 
 class CommandTaskExecutor(TaskExecutor):
-    """Executes tasks by running cw-snapshot's own commands as subprocesses.
+    """Executes a policy's takes, verifications, drills and prunes by running cw-snapshot commands as
+    subprocesses.
 
-    :param settings: what the commands get, with the store of the policy file.
-    :param config: the configuration file that was named instead of the usual one.
+    :param settings: the settings for those commands, with the repository that the policy file names.
+    :param config: the configuration file for them, if the user named one instead of the default.
     """
 
     def __init__(self, settings: Settings, config: Path | None, log: Log) -> None:
@@ -105,7 +112,9 @@ class CommandTaskExecutor(TaskExecutor):
         return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
-        """Run one of our commands within a policy's limits."""
+        """Run a cw-snapshot command with the policy's timeout, and its limits on the pause and on the files
+        copied in it.
+        """
         environment = self._environment
         if rules.max_pause is not None:
             environment = {**environment, "CW_SNAPSHOT_MAX_PAUSE": f"{rules.max_pause.total_seconds():f}"}
@@ -114,14 +123,18 @@ class CommandTaskExecutor(TaskExecutor):
         return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
 
     async def run_hook(self, hook: HookCommand, rules: JobRules, given: Mapping[str, Any]) -> CommandResult:
-        """Run a command of the policy file."""
+        """Run a user's command from the policy file, a hook or a health check, with `given` as JSON on its
+        stdin.
+        """
         words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
         return await subprocesses.run(words, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
 
     async def send_event(
         self, job: str, rules: JobRules, event: str, why: str, more: Mapping[str, Any]
     ) -> None:
-        """Send an event to the webhook, and an error to the hooks as well."""
+        """Send an event about a job to its policy's webhook. For an error event, also run the policy's
+        `on_error` hooks.
+        """
         run = _TaskRun(why, job, rules, why, JobStats())
         await self._notify(run, run.event(event, **more))
         if event == "error":
@@ -265,9 +278,10 @@ class CommandTaskExecutor(TaskExecutor):
             self._log(f"{run.job}: {failed}")
 
     async def _report_success(self, run: _TaskRun, **more: Any) -> None:
-        """Clear a task's failure, and tell the webhook that it works again if it was told of the failure.
+        """Note that a task, such as a take, has succeeded. If the webhook was told that it was failing, tell
+        it that it works again.
 
-        :param more: extra fields for a take's event.
+        :param more: extra fields for the webhook's event; only a take has any.
         """
         run.stats.failing.pop(run.task, None)
         if run.task in run.stats.told:

@@ -21,41 +21,50 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import DueRun, LastRun, RunOutcome, RunReason, ScheduledJob
 
 _CLOCK_JUMP_SECONDS = 1.0
-"""Seconds by which the two clocks drift apart before one counts as having been set."""
+"""By how many seconds the wall clock must shift against the monotonic clock to count as having been set."""
 
 
 class StartedRun(NamedTuple):
-    """A run to start now."""
+    """A take, verification or drill of one job that the policy runner is to start now."""
 
     job: str
     why: RunReason
     late: float
-    """How many seconds ago the run was due."""
+    """How many seconds after its due time the take, verification or drill starts."""
 
 
 class Timetable:
-    """The queue of one task's runs for all jobs, ordered by when they are due.
+    """The queue of all jobs' next takes, ordered by when they are due. Verifications, drills and prunes each
+    have such a queue too.
 
-    :param parallel: the maximum number of concurrent runs; preemption runs never wait.
+    :param parallel: how many may run at once; takes before a preemption never wait.
     """
 
     def __init__(self, parallel: int) -> None:
         self.parallel = parallel
         self.jobs: dict[str, ScheduledJob] = {}
         self.last_runs: dict[str, LastRun] = {}
-        """The last run of each job that is watched or has a run in progress."""
+        """When this queue's task (take, verification, ...) last ran, for each job that is scheduled or has
+        one in progress.
+        """
         self.running: dict[str, StartedRun] = {}
         self._heap: list[tuple[float, int, str, RunReason]] = []
-        """The planned runs: monotonic due time, sequence number, job and reason. Stale ones stay until they
-        reach the top.
+        """The planned takes or other tasks, as a heap of (monotonic due time, sequence number, job, reason).
+        Superseded entries stay until they reach the top.
         """
         self._count = 0
         self._current: dict[str, int] = {}
-        """The sequence number of each job's current heap entry."""
+        """For each job, the sequence number of its valid entry in the heap of planned tasks. Its other
+        entries are superseded.
+        """
         self._urgent: dict[str, DueRun] = {}
-        """The runs that are due before a preemption or time limit. They ignore the concurrency limit."""
+        """By job, the take that is due before a preemption or time limit. These ignore the limit on
+        concurrent takes.
+        """
         self._first_try: dict[str, float] = {}
-        """When each job's last run began, on the monotonic clock, not counting its retries after a notice."""
+        """When each job's last take or other task began, on the monotonic clock. Retries after a preemption
+        notice don't count, so this shows how long they have gone on.
+        """
         self._offset: float | None = None
 
     def set_jobs(
@@ -65,10 +74,10 @@ class Timetable:
         now: Instant,
         log: Callable[[str], None] = print,
     ) -> None:
-        """Replace the set of watched jobs. Runs in progress are unaffected.
+        """Replace the set of jobs to schedule. Takes and other tasks in progress are unaffected.
 
-        :param last_runs: the history of newly watched jobs.
-        :param log: gets the error of a job that can't be planned, and is therefore not watched.
+        :param last_runs: when the task last ran for the jobs that are new here.
+        :param log: gets the error of a job whose due time can't be computed, and which is therefore left out.
         """
         self._detect_clock_change(now)
         known, self.jobs = self.jobs, dict(jobs)
@@ -94,7 +103,7 @@ class Timetable:
                 self.last_runs.pop(job, None)
 
     def start_due(self, now: Instant) -> list[StartedRun]:
-        """Mark the runs that are due as running and return them, most overdue first."""
+        """Return the takes or other tasks that are due, most overdue first, and mark them as running."""
         self._detect_clock_change(now)
         started = []
         for job, found in [*self._urgent.items()]:
@@ -117,7 +126,7 @@ class Timetable:
         return self.running[job]
 
     def finish_run(self, job: str, outcome: RunOutcome, now: Instant) -> None:
-        """Record that a job's run has ended, and schedule its next."""
+        """Record that a job's take or other task has ended, and schedule the next."""
         self._detect_clock_change(now)
         start = self.running.pop(job)
         if job not in self.jobs:
@@ -141,13 +150,13 @@ class Timetable:
         return noticed
 
     def take_now(self, job: str, now: Instant) -> None:
-        """Take a watched job at once."""
+        """Make a job's take due at once, because the job is about to lose its node."""
         self.last_runs[job] = self.last_runs[job]._replace(noticed=True, retry=None, tries=0)
         self._schedule(job, now)
 
     def next_wakeup(self) -> float | None:
-        """Return the monotonic time at which :meth:`start_due` next has a run, or None if none is planned or
-        can start.
+        """Return the monotonic time at which the next take or other task is due, or None if none is planned
+        or too many are running.
         """
         times = [found.ticks for found in self._urgent.values()]
         if len(self.running) < self.parallel and (ticks := self._next()) is not None:
@@ -155,7 +164,9 @@ class Timetable:
         return min(times, default=None)
 
     def _next(self) -> float | None:
-        """Drop stale entries from the top of the heap, and return the due time of the first current one."""
+        """Return the due time of the earliest planned task, or None. Drops superseded entries from the top of
+        the heap.
+        """
         while self._heap:
             ticks, number, job, _ = self._heap[0]
             if self._current.get(job) == number:

@@ -41,9 +41,10 @@ _stuck: set[str] = set()
 
 @contextmanager
 def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any]]:
-    """Record the beginning and the end of an action. Yields the fields of the second line, to add to.
+    """Write one audit line before the block runs, and one with its outcome afterwards. Yields the fields of
+    the second line, so that the caller can add to them.
 
-    :param what: `job`, `snapshot`, ...; `who` if this process serves several callers.
+    :param what: fields for both lines: `job`, `snapshot`, ...; `who` if this process serves several callers.
     """
     fields = {"action": name, "id": secrets.token_hex(8), **what}
     _write(settings, "begin", fields)
@@ -59,9 +60,8 @@ def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any
 def on_repository(
     settings: Settings, name: str, repository: Repository, ref: SnapshotRef | None = None, **what: Any
 ) -> AbstractContextManager[dict[str, Any]]:
-    """Audit an action on a repository or one of its snapshots, as :func:`action` does.
-
-    :func:`action` for work on a repository, or on one of its snapshots.
+    """Return a context that writes audit lines before and after an action on a repository or one of its
+    snapshots.
     """
     named = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
     return action(settings, name, **named, repository=repository.backend.location, **what)
@@ -127,8 +127,9 @@ def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
 def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
     """Append a line to the audit file. It is opened for each line, which allows rotation and `chattr +a`.
 
-    Anybody can cause any number of lines. So denials may use only as much disk as one owner's logs, and lines
-    about users' actions leave half of the space that is reserved for records.
+    Any user can cause any number of lines, and must not fill the disk. So lines about denied requests may use
+    only as much of it as one owner's job logs may. Lines about users' actions stop when half of the space
+    reserved for job and operation records is used.
     """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with open_path(Path(path).parent, make=0o700) as folder:

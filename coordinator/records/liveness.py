@@ -64,18 +64,20 @@ def lock_is_held(lock: Path) -> bool | None:
 
 
 def runs_elsewhere(status: Path, log: Path) -> bool:
-    """Return whether a job is running although we can't see its cw-init, or not under the recorded identity.
+    """Return whether a job still runs although its recorded pid does not lead to its cw-init, as in another
+    pid namespace. The evidence is the lock file that cw-init holds.
 
-    :param log: its output log; the evidence for jobs started by versions without the lock.
+    :param log: the job's output log. Older versions have no lock file, so a writer of the log counts instead.
     """
     locked = init_holds_lock(status)
     return _is_open_for_writing(log) if locked is None else locked
 
 
 def absence_is_certain(status: Path, boot: str, space: int) -> bool:
-    """Return whether a job of which we find no process has certainly ended, because we would have seen it.
+    """Return whether finding no process of a job proves that it has ended: the machine has rebooted, its pids
+    are valid in our pid namespace, or its cw-init's lock file is unlocked.
 
-    A job that a cw-standby started has no lock file.
+    The last test does not work for a job that a cw-standby started, which has no lock file.
     """
     return boot != procfs.boot_id() or is_our_pid_namespace(space) or init_holds_lock(status) is False
 

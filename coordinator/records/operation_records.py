@@ -23,8 +23,9 @@ from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
 RECORD = "operation.json"
 RECOVERABLE = "recoverable.json"
 PROGRESS = "progress.json"
-"""The progress file of a running operation. The record is written durably, twice; this separate file is
-written every second and may be lost."""
+"""The name of the file with a running operation's progress. It is written every second and may be lost,
+unlike the operation's record, which is synced to disk at its start and end.
+"""
 
 RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
 _TIME_LENGTH = len("20260131T235959Z")
@@ -66,7 +67,9 @@ def host() -> str:
 
 
 def is_node_part(name: str) -> bool:
-    """Return whether a record's name is that of one node's part of an operation: OP.TREE."""
+    """Return whether a record is that of one participant (named OPERATION.TREE) rather than of a whole
+    operation.
+    """
     return "." in name
 
 
@@ -100,10 +103,10 @@ def _matching(kept: list[Path], wanted: str) -> list[Path]:
 
 
 def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
-    """Return a job's newest operation in a list of at most one.
+    """Return the folder of a job's newest operation, in a list of at most one.
 
-    If the id has had several owners and none is given, only a running operation is unambiguous: it holds the
-    id's lock, and error messages refer to it as `latest:JOB`.
+    If several owners have used the job id and none is given, that is ambiguous and raises, unless the
+    operation is running: it then holds the job's lock, and error messages refer to it as `latest:JOB`.
     """
     own = [
         (folder, record)
@@ -147,7 +150,9 @@ def read_progress(folder: Path) -> dict[str, Any]:
 
 
 def read_recoverable(folder: Path) -> dict[str, Any]:
-    """Return the `snapshot`, time (`at`) and `seconds` of a take that has become recoverable, or else {}."""
+    """Return what a take noted when its snapshot became recoverable: the id (`snapshot`), the time (`at`),
+    and how many `seconds` that took. Return {} if it has not.
+    """
     return _read(folder / RECOVERABLE)
 
 
@@ -167,8 +172,8 @@ def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | No
 
 
 def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
-    """Return the job's newest snapshot that was taken from here, durable or only recoverable. It may be
-    deleted.
+    """Return the id of the job's newest snapshot that was taken from this machine, durable or only
+    recoverable. The snapshot may have been deleted since.
 
     :param since: the job's start time, in UTC and ISO 8601.
     """

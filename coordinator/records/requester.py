@@ -17,7 +17,8 @@ VIA = "CW_SNAPSHOT_VIA"
 
 
 def act_for(caller: Mapping[str, Any]) -> None:
-    """Name the caller whom this process serves, in all its records from now on.
+    """Set the user on whose behalf this process works. Its operation records and audit lines name that user
+    from now on.
 
     :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
         where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
@@ -44,8 +45,8 @@ def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str
 
 
 def origin() -> dict[str, Any]:
-    """Return how this command was started: `via`, the login and the ssh client. Empty if it serves
-    a caller.
+    """Return how this command was started, for the audit trail: by which service (`via`), in which login
+    session, and from which ssh client. Empty if this process works on behalf of another caller.
     """
     if caller_context.identity:
         return {}

@@ -1,4 +1,6 @@
-"""Vacating living nodes: migrate the job to spares, or else take and stop it and restore it there."""
+"""Moves a job off nodes that are still alive: migrates it to spares, or else takes it, stops it and restores
+it on them.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 _RESTART_WOULD_FAIL = ("busy", "container-stays", "restore-refused", "placement")
-"""The error codes of a refused migration for which a restart would fail too."""
+"""The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
+spares, would fail too.
+"""
 
 
 class NotRestartedError(CwError):
@@ -37,7 +41,9 @@ class NotRestartedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class EvacuationOptions:
-    """The options of `migrate` that allow a restart instead, and that drain the source nodes."""
+    """The options of `migrate` for stopping and restoring the job if a live migration is refused, and for
+    draining the source nodes in the scheduler.
+    """
 
     or_restart: bool
     gpu: bool
@@ -47,8 +53,8 @@ class EvacuationOptions:
 def evacuate(
     request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
-    """Get spare nodes and migrate the job to them. With `or_restart`, restart it there if migration is
-    refused.
+    """Get spare nodes and migrate the job to them. If that is refused and `how.or_restart` is set, take the
+    job, stop it and restore it there.
 
     :raises CwError: with the exit codes of :func:`migrate`.
     """

@@ -47,8 +47,8 @@ class NodeLossReport:
     loss: JobLoss
     survey: NodeSurvey
     proofs: dict[str, str]
-    """The proof of death for each unreachable node: `scheduler`, `assumed`, or `lease`, which holds only
-    after fencing.
+    """How each unreachable node is proven dead: `scheduler` (it reports the node off), `assumed` (the user
+    says so), or `lease`, which holds only once the witnesses were told to stop renewing the job's lease.
     """
     lease: leases.LeaseStatus | None
     at: float = field(default_factory=time.time)
@@ -56,8 +56,8 @@ class NodeLossReport:
 
 @dataclass(slots=True)
 class FailureDetector:
-    """Decides which nodes of a job are dead. It changes nothing, except to settle a migration whose command
-    died.
+    """Decides which nodes of a job are dead. It changes nothing, except that it completes or undoes a
+    migration whose command has died.
     """
 
     job: str
@@ -123,10 +123,10 @@ class FailureDetector:
         return NodeLossReport(loss, found, proofs, lease)
 
     def _powered_off_nodes(self, job: ClusterJob) -> set[str]:
-        """Return the nodes that the scheduler reports as off.
+        """Return the nodes that the scheduler reports as off, which proves them dead.
 
-        If the query for all nodes fails, ask about the job's alone: another node's bad record must not void
-        the proof.
+        If the query for all nodes fails, ask only about the job's: the scheduler's bad record of an unrelated
+        node must not block a recovery.
         """
         for nodes in (list(self.cluster.nodes), job.nodes):
             try:
@@ -159,9 +159,10 @@ class FailureDetector:
 
 
 def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
-    """Return whether the lease may serve as proof of death.
+    """Return whether the job's lease may be ended to prove its unreachable nodes dead.
 
-    Fencing kills every tree, so all trees must have a lease, and the job must be unable to continue.
+    Ending it (fencing) kills every tree, so all trees must have a lease, and the job must be unable to
+    continue anyway.
 
     :param paused: how many seconds we have seen the job wait for the outcome of a migration.
     """

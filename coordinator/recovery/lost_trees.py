@@ -48,8 +48,8 @@ class JobLoss:
 
     job: ClusterJob
     trees: list[int]
-    """The trees that are gone, unreachable or on a broken node. Empty if all run, or if the job has ended by
-    itself.
+    """The numbers of the trees that are gone, unreachable or on a node declared broken (`recover --broken`).
+    Empty if all run, or if the job has ended by itself.
     """
     suspects: list[str]
     """The unreachable nodes on which a tree may still run."""
@@ -66,7 +66,7 @@ def assess_loss(
     others: Collection[str] = (),
     broken: Collection[str] = (),
 ) -> JobLoss:
-    """Compare a job's record with what the nodes report.
+    """Determine which trees a job has lost, by comparing its record with what the nodes report.
 
     :param awake: the nodes that have answered.
     :param others: nodes on which the job may be although its record does not say so.
@@ -83,9 +83,11 @@ def assess_loss(
 
 
 def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
-    """Return the trees that may run on an unreachable node, whose leases must therefore expire first.
+    """Return the trees that may run on an unreachable node, whose leases must expire before the job is
+    restored.
 
-    :param leased: the suspects that only a lease proves dead. One outside the record may have any tree.
+    :param leased: the unreachable nodes that only a lease proves dead. If the job's record does not list one
+        of them, it may have any tree.
     """
     strangers = [node for node in leased if node not in loss.job.nodes]
     return [tree for tree, node in enumerate(loss.job.nodes) if strangers or node in loss.suspects]
@@ -174,15 +176,18 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:
-    """Return whether a snapshot, known only by its id, was taken after a commit."""
+    """Return whether a snapshot, known only by its id, was taken after the snapshot that `commit`
+    describes.
+    """
     seen = snapshot in (commit.snapshot, *commit.before)
     return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
 
 
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
-    """Return whether a commit may be older than the snapshot `origin`, and of the same `run`.
+    """Return whether the snapshot of `commit` may be an ancestor of the snapshot `origin`: it is not newer,
+    and its job was first started at the time `run`.
 
-    `Commit.before` lists only the nearest predecessors, so the times in the ids are compared too.
+    A commit lists only its nearest predecessors, so the times in the snapshot ids are compared too.
     """
     later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
     return not later and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))

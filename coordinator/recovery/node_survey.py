@@ -39,7 +39,9 @@ class NodeSurvey:
 
 
 def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey:
-    """Ask nodes for their records of a job's trees. Waits for `deadlines.SILENCE` at most."""
+    """Ask nodes for their records of a job's trees. A node that does not answer within `deadlines.SILENCE`
+    counts as unreachable.
+    """
     at = time.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
         answers = ask_each(

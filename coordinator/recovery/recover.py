@@ -46,10 +46,13 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _MAX_SNAPSHOTS = 3
-"""How many snapshots a recovery tries. If so many fail, the nodes are more likely at fault."""
+"""How many snapshots a recovery tries to restore, newest first. If that many fail, the nodes are more likely
+at fault than the snapshots.
+"""
 _TRY_OLDER_SNAPSHOT = ("restore-aborted", "files-differ")
-"""The error codes after which an older snapshot may work. Files differ permanently if the take caught the job
-in the middle of writing a checkpoint (docs/files.md).
+"""The error codes of a failed restore after which a recovery tries an older snapshot. `files-differ` is one:
+if the take caught the job in the middle of writing a checkpoint file, that file will never match the snapshot
+(docs/guides/files.md).
 """
 _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
@@ -144,8 +147,8 @@ class Recovery:
         self._report.notes += [f"aborted {operation}" for operation in ended]
 
     def _resolve_pending_operations(self, found: NodeLossReport) -> bool:
-        """Abort the job's operations and settle an interrupted migration. Return whether to survey the nodes
-        again.
+        """Abort the job's takes and migrations, and complete or undo a migration that was interrupted. Return
+        whether the nodes must be asked again which trees they have.
 
         The job may turn out to be intact, if only one side of a migration has died or a restore has just
         finished.
@@ -204,7 +207,9 @@ class Recovery:
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
-        """Yield the available snapshots. Wait longer for a slow store if the caches have none of this run."""
+        """Yield the snapshots that the agents' caches and the repository offer. Wait longer for a slow
+        repository if the caches have none that this incarnation made or descends from.
+        """
         job, awake = found.loss.job, found.survey.awake
         ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
         with ask() as offered:
@@ -249,8 +254,8 @@ class Recovery:
             answers_of(ask_all(ends))
 
     def _kill_and_fence(self, found: NodeLossReport) -> None:
-        """Kill the surviving trees and fence the unreachable ones. On return, no tree of the job runs
-        anywhere.
+        """Kill the surviving trees. Where only a lease can end an unreachable tree, have the witnesses stop
+        renewing it, and wait until it expires. On return, no tree of the job runs anywhere.
         """
         job, safe_at, running = found.loss.job, 0.0, self._still_running(found.survey)
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
@@ -265,10 +270,11 @@ class Recovery:
         self._timer.lap("stop")
 
     def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
-        """Survey the nodes again, and return the trees that still run.
+        """Ask the nodes again, and return the job's trees that still run.
 
-        The store or the scheduler may have taken minutes, and a request to kill incarnation 0 kills any
-        incarnation.
+        Minutes may have passed waiting for the store or the scheduler. If another command has started a tree
+        meanwhile, raise so that the recovery starts over: a request to kill incarnation 0 would kill that
+        tree too, since 0 matches any incarnation.
         """
         now = survey_nodes(self._job, self._cluster, then.awake)
         if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
@@ -278,8 +284,8 @@ class Recovery:
     # -- beginning the new one ----------------------------------------------------------
 
     def _clear_old_stop(self, found: NodeLossReport) -> None:
-        """Replace our record if it says that an earlier incarnation was stopped and another machine began
-        this one.
+        """Replace this machine's record of the job if it still describes an earlier, stopped incarnation,
+        because another machine began the one being recovered.
         """
         if self._known and self._known.stop_asked:
             with self._jobs.lock(self._job):
@@ -346,9 +352,10 @@ class Recovery:
 
 
 def _advice(error: CwError, job: str) -> str:
-    """Return the fix to show for a failed restore.
+    """Return the advice to show the user when a recovery's restore has failed.
 
-    A restore with an unknown outcome would advise `stop`, after which the job could not be recovered.
+    The restore's own advice is replaced if its outcome is unknown: it would say to `stop` the job, which then
+    could not be recovered.
     """
     again = f"`cw-snapshot recover {job}`, with the same options, tries again."
     if error.code == "restore-unsure" or error.fix == "restore again.":

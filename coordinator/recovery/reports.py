@@ -20,7 +20,9 @@ from cw_snapshot.storage.format.commit import Commit
 
 @dataclass(slots=True)
 class RecoverReport:
-    """A recovery or its plan (docs/reference/json.md)."""
+    """What `cw-snapshot recover` did or plans to do, and how much time and work the job lost.
+    docs/reference/json.md lists the fields.
+    """
 
     job: str
     recovered: bool = False
@@ -40,10 +42,10 @@ class RecoverReport:
 
 
 class RecoveryTimer:
-    """Writes times and steps into a recovery's report. Without better evidence, its creation is the time of
-    death.
+    """Measures a recovery's phases, and the time and training steps that the job lost, for the report.
+    Without better evidence, the node is taken to have died when this timer was created.
 
-    :param pattern: finds step numbers in the job's log.
+    :param pattern: finds training step numbers in the job's log.
     """
 
     def __init__(self, report: RecoverReport, cluster: Cluster, pattern: re.Pattern[str]) -> None:

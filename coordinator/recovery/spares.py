@@ -17,9 +17,11 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class NodeReplacement:
-    """Acquires spare nodes for a job, and afterwards releases the nodes that the job does not use.
+    """Gets spare nodes for a job from its scheduler, and afterwards gives back the nodes that the job does
+    not use.
 
-    :param notes: collects the scheduler's errors from that release, on which the job no longer depends.
+    :param notes: collects the scheduler's errors from giving them back. They are not raised, since the job no
+        longer depends on those nodes.
     """
 
     job: ClusterJob
@@ -32,8 +34,8 @@ class NodeReplacement:
     def to_replace(
         self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
     ) -> tuple[list[str], list[str]]:
-        """Return the nodes to replace, and the best of the `named` spares. A node that answers again keeps
-        its trees.
+        """Return the job's unreachable or broken nodes, and as many of the spares that the user has `named`,
+        preferring idle ones that are not drained. A node that answers again is not replaced.
         """
         job, awake = self.job, found.awake
         dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]

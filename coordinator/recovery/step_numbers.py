@@ -15,13 +15,15 @@ from cw_snapshot.errors import CwError
 
 DEFAULT_STEP_PATTERN = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
 _TAIL = 500
-"""How many lines at the end of a log are searched. A crash may have added many."""
+"""How many lines at the end of a job's log are searched for its last training step. A crash may have added
+many.
+"""
 _LONGEST = 18
 
 
 def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
-    """Return the numbers that the pattern's first group finds. An unfinished line may lack digits, so skip
-    it.
+    """Return the training step numbers that the pattern's first group finds in a job's output. An unfinished
+    last line is skipped, since it may lack digits.
     """
     lines = re.split(r"[\r\n]", output.decode(errors="replace"))[:-1]
     found = (match[1] or "" for line in lines if (match := pattern.search(line)))
@@ -30,7 +32,9 @@ def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class LastStep:
-    """The last step that a surviving tree has printed."""
+    """The last training step number that a job logged before a recovery, and the surviving tree that logged
+    it.
+    """
 
     tree: int
     number: int
@@ -39,8 +43,8 @@ class LastStep:
 def last_step(
     job: str, survivors: Mapping[int, str], cluster: Cluster, pattern: re.Pattern[str]
 ) -> LastStep | None:
-    """Return the last step in the log of the first or last surviving tree, where frameworks print their
-    steps.
+    """Return the last training step in the log of the lowest or highest numbered surviving tree, since
+    frameworks print steps on the first or last rank.
 
     :param survivors: the node of each surviving tree.
     """
@@ -61,7 +65,9 @@ def first_step(
     pattern: re.Pattern[str],
     limit: timedelta,
 ) -> int | None:
-    """Wait for the first step that a tree prints after `offset` bytes of its log."""
+    """Wait for the first training step number that a tree prints after `offset` bytes of its log, and return
+    it. Return None if none comes within `limit`.
+    """
     deadline = time.monotonic() + limit.total_seconds()
     with suppress(CwError), cluster.connect([node]) as clients:
         while time.monotonic() < deadline:

@@ -89,7 +89,7 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
 
 
 def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
-    """Find parts that are valid alone but not in combination."""
+    """Yield the path and error of each policy file field that is valid alone but conflicts with another."""
     names: set[str] = set()
     if document.defaults.recover and not any(c.on_node_loss for c in (document.defaults, *document.policies)):
         yield ("defaults", "recover"), "does nothing without `on_node_loss: recover`"

@@ -35,8 +35,8 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 T = TypeVar("T")
 
 _TIMEOUT = timedelta(hours=6)
-"""The default time limit of a take. A large first snapshot over a slow link takes hours and must
-not restart.
+"""The default time limit of a take. It is long because a large first snapshot over a slow link takes hours,
+and would have to start over.
 """
 _GRACE = timedelta(minutes=5)
 
@@ -52,30 +52,36 @@ class RunningJob:
     labels: Mapping[str, str] = field(default_factory=dict)
     nodes: int = 1
     limit: float | None = None
-    """When the job's allocation ends, on the wall clock."""
+    """When the job's Slurm allocation ends, in seconds since 1970; None if that is unknown."""
     namespace: str = ""
     """The Kubernetes namespace of the job's pods; empty outside Kubernetes."""
     hosts: tuple[str, ...] = ()
     """The node of each tree, if the job was started on nodes of a cluster."""
     pod: PodInfo | None = None
-    """The job's first pod, once the API server has described it."""
+    """The job's first pod, as the Kubernetes API server describes it; None until it has answered."""
     notices: frozenset[str] = frozenset()
-    """The pod triggers (`on_eviction`, `on_drain`) whose condition holds now."""
+    """The Kubernetes triggers for a take that apply now: `on_eviction` if the job's pod is being deleted,
+    `on_drain` if its node is being drained.
+    """
     from_caches: bool = False
-    """Whether the job was restored from a snapshot that is not durable, so that its start is not a safe
-    point.
+    """Whether the job was restored from a snapshot that is only in the agents' caches. If so, the work done
+    before that restore is not yet durable.
     """
     owner: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class JobRules:
-    """How a job is protected: its policy, with the defaults where it says nothing."""
+    """The rules that apply to one job: the fields of its policy, filled in from the policy file's
+    `defaults`.
+    """
 
     policy: str
     schedule: ScheduleConfig | None
     before_limit: float | None
-    """How many seconds before its time limit the job is taken; None without that trigger."""
+    """How many seconds before the end of its Slurm allocation the job is taken; None if the policy lacks the
+    trigger `before_time_limit`.
+    """
     on_notice: bool
     grace: timedelta
     stop: bool
@@ -84,7 +90,9 @@ class JobRules:
     timeout: timedelta
     max_pause: timedelta | None
     carry_size: int | None
-    """Overrides the setting `carry_size`, as `max_pause` overrides its setting. None keeps the setting."""
+    """How many bytes of the large files that the job writes a take may copy in the pause. None leaves that to
+    the global setting `carry_size`.
+    """
     gpu: bool
     retention: RetentionConfig | None
     zone: str
@@ -96,7 +104,7 @@ class JobRules:
     paused: bool
     pod_triggers: frozenset[str] = frozenset()
     recover: RecoverConfig | None = None
-    """The recovery rules; None unless `on_node_loss` is `recover`."""
+    """How the job is recovered after losing a node; None unless its policy says `on_node_loss: recover`."""
     migrate: MigrateConfig | None = None
     spares: tuple[str, ...] = ()
 
@@ -184,8 +192,8 @@ def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
 
 
 def selects(selector: JobSelector, job: RunningJob) -> bool | None:
-    """Return whether a job matches every field of a selector; None if that depends on a pod that we don't
-    know.
+    """Return whether a job matches every field of a policy's selector; None if that depends on the job's pod,
+    which Kubernetes has not described yet.
     """
     scheduled = {
         None: True,
@@ -208,7 +216,8 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
 def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[str, JobRules]:
     """Return the rules for each selected job, from the first policy in the file that selects it.
 
-    A job gets none while that is uncertain: a later policy's retention could delete its snapshots.
+    While a selector can't be decided because the job's pod is unknown, the job gets no rules: a later
+    policy's retention could delete its snapshots.
     """
     rules = rules_of(document)
     found = {}
@@ -223,7 +232,9 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
 
 
 def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:
-    """Return the interval that the schedule `optimal` chooses for a job, or None for any other schedule."""
+    """Return the interval between takes that costs a job the least time in pauses and lost work; None unless
+    its policy's schedule is `optimal`.
+    """
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
     wanted = rules.schedule.optimal
@@ -259,14 +270,16 @@ def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTimi
 
 
 def grace_of(rules: JobRules, job: RunningJob) -> float:
-    """Return for how many seconds a triggered take is retried. For an evicted pod, that is until the pod is
-    gone.
+    """Return for how many seconds a failing take is retried when the job is about to lose its node. For an
+    evicted pod there is no limit: retries go on until the pod is gone.
     """
     return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
 
 
 def schedule_summary(rules: JobRules, when: JobTiming) -> dict[str, Any]:
-    """Return the schedule as the status page reads it from `JobStats.schedule`."""
+    """Return a job's schedule of takes as a dict, which is saved for the status page. Empty if it
+    has none.
+    """
     if rules.paused or rules.schedule is None:
         return {}
     return {

@@ -1,1 +1,3 @@
-"""`policy explain`: the next runs of each job, and what its snapshots cost. Start with `explanation`."""
+"""`policy explain`: when each job will be taken next, and what its snapshots cost. Start with
+`explanation`.
+"""

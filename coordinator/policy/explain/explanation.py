@@ -34,13 +34,15 @@ from cw_snapshot.storage.catalog.retention import RetentionDecision
 
 RUNS = 10
 INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
-"""The intervals of the cost table, in seconds."""
+"""The intervals between takes, in seconds, for which `policy explain` shows how much time a job
+would lose.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedRun:
     at: datetime
-    """When the run is due, in UTC."""
+    """When a future take of the job is due, in UTC."""
     why: RunReason
 
 
@@ -54,17 +56,25 @@ class PolicyExplanation:
     paused: bool = False
     runs: list[PlannedRun] = field(default_factory=list)
     interval: IntervalChoice | None = None
-    """The interval that the schedule `optimal` has chosen."""
+    """The computed interval between takes and the reason for it; None unless the policy's schedule is
+    `optimal`.
+    """
     costs: list[dict[str, float]] = field(default_factory=list)
-    """Per interval in seconds: the fractions of time lost to pauses and to repeated work."""
+    """For each of several intervals between takes, in seconds: the fractions of the job's time lost to
+    pauses, and to repeating work after failures.
+    """
     verdicts: list[RetentionDecision] = field(default_factory=list)
     measured: tuple[float, float] | None = None
-    """The pause and the mean time between failures, in seconds, once a job with `optimal` has been taken."""
+    """The job's measured pause and its mean time between failures, in seconds. None until its first take, or
+    if its policy does not compute the interval between takes (schedule `optimal`).
+    """
     own_checkpoints: CheckpointComparison | None = None
     notes: list[str] = field(default_factory=list)
-    """Remarks on the job's triggers and healing, including those that can have no effect."""
+    """Remarks for the user on which events cause a take, recovery or migration of the job, and on policy
+    fields that can have no effect on it.
+    """
     message: str = ""
-    """The message of the last failure."""
+    """The error messages of the job's policy tasks (take, verification, ...) that failed last time."""
 
     def to_json(self) -> dict[str, Any]:
         chosen = self.interval
@@ -186,7 +196,7 @@ def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
 def next_runs(
     job: ScheduledJob, last_run: LastRun | None, now: Instant, count: int = RUNS
 ) -> list[PlannedRun]:
-    """Return the next runs of a job, assuming that each succeeds instantly."""
+    """Return the times and reasons of a job's next takes, assuming that each succeeds instantly."""
     if last_run is None or last_run.incarnation != job.incarnation:
         last_run = LastRun.initial(job, now)
     runs: list[PlannedRun] = []

@@ -17,8 +17,8 @@ _HALVINGS = 60
 
 @dataclass(frozen=True, slots=True)
 class CheckpointComparison:
-    """The cost of a job's snapshots, and the duration and size of an own checkpoint that would cost
-    as much.
+    """The time that snapshots cost a job, and the duration and size at which checkpoints written by its own
+    training code would cost as much.
     """
 
     pause_seconds: float
@@ -27,11 +27,13 @@ class CheckpointComparison:
     mtbf_seconds: float
     seen_bytes: int
     cost: float
-    """The share of the job's time that snapshots and failures take."""
+    """The fraction of the job's time that is lost to the pauses of takes and to repeating work after
+    failures.
+    """
     break_even_seconds: float
     break_even_bytes: int | None
-    """The bytes written in `break_even_seconds` at the rate at which snapshots are stored; None if that is
-    unknown.
+    """The size at which checkpoints that the job writes itself would cost as much time as snapshots, if
+    written as fast as snapshots are stored. None if that rate is unknown.
     """
 
 

@@ -1,4 +1,6 @@
-"""The trade-off of interval, pause and lost work as a picture; matplotlib comes with the extra `plot`."""
+"""Plots the time that jobs lose against the interval between their takes. Needs matplotlib, which
+`cw-snapshot[plot]` installs.
+"""
 
 from __future__ import annotations
 

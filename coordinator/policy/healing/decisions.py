@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 HOUR = 3600.0
 _DAY = 24 * HOUR
 _REFRESH = 300.0
-"""Seconds between saves of `HealingState.watched_at`."""
+"""Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
 _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
 
 
@@ -25,8 +25,8 @@ class HealingState:
     """The history of one job's automatic recoveries and migrations. It outlives runners and incarnations."""
 
     watched: int | None = None
-    """The incarnation that was seen running on all its nodes under `on_node_loss: recover`; None once it ends
-    itself.
+    """The incarnation that the runner has seen running on all its nodes, and will therefore recover after a
+    node loss. None once the job has ended for another reason.
     """
     watched_at: float = 0.0
     tries: int = 0
@@ -38,15 +38,19 @@ class HealingState:
     left: dict[str, float] = field(default_factory=dict)
     """When the job left each unhealthy node."""
     slow_trees: dict[str, float] = field(default_factory=dict)
-    """When each tree was migrated for being slow."""
+    """By tree number, when that tree was last migrated because it slowed the job down, on the monotonic
+    clock.
+    """
     counts: dict[str, int] = field(default_factory=dict)
-    """The number of attempts by command and result, with keys such as `recover:ok` and `migrate:failed`."""
+    """How many automatic recoveries and migrations ended with each result, under keys such as `recover:ok`
+    and `migrate:failed`.
+    """
     redone_seconds: float = 0.0
     outage_seconds: float = 0.0
-    """How long the job was down in the last recovery. `redone_seconds` is the work that it lost."""
+    """How many seconds the job was down in its last recovery, counted from the node's death."""
     moving: bool = False
-    """Whether a migration has begun and the job has not run on all its nodes since. A restart may be
-    unfinished.
+    """Whether an automatic migration has begun and the job has not run on all its nodes since. The job may be
+    down, since a refused migration falls back to stopping and restoring it.
     """
 
     @property
@@ -78,7 +82,9 @@ class Blocker:
 
 
 def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
-    """Record that all trees of the job run. After `reset_after`, that gives the job its tries back."""
+    """Record that all trees of the job run. If the last recovery attempt was at least the policy's
+    `reset_after` ago, reset the count of attempts.
+    """
     tries = state.tries if now - state.tried_at < rules.reset_after.total_seconds() else 0
     return refresh_watch(replace(state, watched=incarnation, recovering=False, tries=tries), now)
 
@@ -110,7 +116,9 @@ def reserves_nodes(state: HealingState, now: float) -> bool:
 
 
 def retry_at(state: HealingState) -> float:
-    """Return the earliest time for the next try."""
+    """Return the earliest monotonic time for the next recovery attempt. The wait grows with each
+    failed one.
+    """
     wait = min(_FIRST_RETRY * 4.0 ** min(state.tries - 1, 8), _LAST_RETRY)
     return state.tried_at + (wait if state.recovering else 0.0)
 
@@ -170,7 +178,7 @@ def begin_migration(state: HealingState, now: float) -> HealingState:
 def end_migration(
     state: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
 ) -> HealingState:
-    """Record the end of a migration attempt, which starts the cool-down.
+    """Record the end of a migration attempt, which starts the wait (`cool_down`) before the next is allowed.
 
     :param left: the health issues of the nodes that the job has left; empty if the attempt failed.
     :param nodes: the node of each tree before the migration.
@@ -186,7 +194,7 @@ def end_migration(
 
 
 def quarantined_nodes(state: HealingState, now: float) -> set[str]:
-    """Return the nodes that were left as unhealthy within the hour. Without load, a hot or slow node looks
-    healthy.
+    """Return the unhealthy nodes that the job has left within the last hour. They must not become spares:
+    without load, a hot or slow node looks healthy.
     """
     return {node for node, at in state.left.items() if now - at < HOUR}

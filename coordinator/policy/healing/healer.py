@@ -39,7 +39,9 @@ class Healer:
         self._settings, self._shared = settings, shared
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
-        """The jobs that have no supervisor although their saved state says that they are watched."""
+        """The jobs that are no longer monitored for automatic recovery or migration, although their saved
+        state may still say so. None until the saved states have been read.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
@@ -64,7 +66,7 @@ class Healer:
         return bool(self._shared.supervisors)
 
     async def run(self, on_healed: Callable[[], None]) -> None:
-        """Supervise jobs until cancelled.
+        """Monitor the jobs, and recover or migrate them as their policies say, until cancelled.
 
         Recoveries and migrations in progress then finish, since their job may be stopped halfway through. A
         second cancellation aborts them.
@@ -114,8 +116,8 @@ class Healer:
         return found
 
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
-        """Mark jobs as no longer watched, so that a failure while no policy heals them is not recovered
-        later.
+        """Save that these jobs are no longer watched for node loss. Otherwise a job that fails while no
+        policy covers it would be recovered once one does again.
         """
         state_store, now = self._shared.state_store, self._shared.now()
         for job, state in self._supervised_states(jobs).items():
@@ -154,9 +156,11 @@ class Healer:
 
 
 async def _repeat(supervisor: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
-    """Run `step` repeatedly while the job is supervised, and log its errors.
+    """Call the function `step` repeatedly while the job is watched for recovery or migration, and log its
+    errors.
 
-    :param why: the `why` of the error event that is sent when the step fails; empty sends none.
+    :param why: the cause, such as "node loss", that hooks and the webhook are told when `step` fails; if
+        empty, they are not told.
     """
     failed_at = supervisor.ticks
     while supervisor.open:

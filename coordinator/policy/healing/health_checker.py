@@ -1,5 +1,5 @@
-"""The queries that healing sends to agents and schedulers. Each blocks, has a timeout and may raise
-`CwError`.
+"""The queries that automatic recovery and migration send to agents and schedulers. Each blocks, has a timeout
+and may raise `CwError`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,15 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
 
 _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
-"""The timeout of a poll on an open connection. A slower answer triggers a full survey of the job's nodes."""
+"""The timeout for asking an agent, on an open connection, whether its tree still runs. After a timeout, all
+of the job's nodes are checked again on new connections.
+"""
 _XID_LISTEN_MARGIN = timedelta(minutes=5)
-"""How long agents keep listening for GPU errors (Xids) after the next query is due."""
+"""How long agents keep listening for GPU errors (Xids) after the runner's next health check is due."""
 _SPARE_READINGS = 5
-"""How often the sensors of spare nodes are read within `migrate.window`."""
+"""How many times the NIC and GPU sensors of spare nodes are read within the period over which a policy counts
+errors (`migrate.window`).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +66,7 @@ class HealthReport:
 
     issues: list[HealthIssue] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    """Warnings about sensors that don't work."""
+    """Warnings about health checks that did not work, such as a GPU whose temperature can't be read."""
     unknown: set[str] = field(default_factory=set)
     """The nodes whose health could not be checked."""
 
@@ -162,9 +166,10 @@ class HealthChecker:
     def check_health(
         self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig, failed: bool = False
     ) -> HealthReport:
-        """Ask the sensors and the scheduler about the job's nodes, or about spares.
+        """Return the health issues of the job's nodes or of spares, from their NIC and GPU sensors and from
+        whether the scheduler drains them.
 
-        :param failed: as in :func:`issues_from_readings`.
+        :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
         """
         found = HealthReport()
         for node, answer in self._read_sensors(nodes, rules, listen=job.nodes).items():
@@ -231,7 +236,9 @@ class HealthChecker:
         return self._watch[1].check()
 
     def idle_nodes(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        """Return the nodes that answer and run no job, best first."""
+        """Return the possible spares: nodes that answer and run no job. Those that this job has left come
+        last.
+        """
         nodes = [node for node in named or self.nodes() if node not in job.nodes]
         return survey_nodes(job.id, self._cluster(), nodes).idle
 

@@ -1,4 +1,6 @@
-"""Turns a node's sensor readings and the health command's output into health issues. Pure."""
+"""Finds the reasons to consider a node unhealthy, in its NIC and GPU readings and in the output of the
+policy's own health check command. Pure.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,10 @@ from cw_snapshot.coordinator.policy.config.model import HealthSignal, MigrateCon
 # From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
 _WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
 _RESET_XIDS = {64: "a row remap failed", 156: "a resource is to be retired"}
-"""The Xids after which the GPU needs a reset, but may work until then."""
+"""NVIDIA's GPU error codes (Xids) after which the GPU needs a reset, but may work until then."""
 _NVLINK_XIDS = dict.fromkeys(range(144, 150), "NVLink 5 error")
-"""Xids that are harmless or fatal by details that NVML's event lacks. If fatal, the driver asks for
-a reset.
+"""NVIDIA's error codes (Xids) for NVLink faults that may be harmless or fatal; NVML's event does not say
+which. If one is fatal, the driver also asks for a GPU reset.
 """
 _FATAL_XIDS = {
     46: "stopped processing",
@@ -46,13 +48,16 @@ _ACTIONS = {
     6: "a bus reset",
     7: "a system reboot",
 }
-"""The values of nvmlDeviceGpuRecoveryAction_t. 5 is left out: it concerns a whole IMEX domain, not
+"""The remedies that NVIDIA's driver can ask for after a GPU fault, by their value in
+nvmlDeviceGpuRecoveryAction_t. 5 is left out: it concerns a whole IMEX domain (nodes joined by NVLink), not
 this node.
 """
 _END_PEER_TRAFFIC = 3
-"""The only recovery action that is neither a reset nor a reboot."""
+"""NVML's code for "stop this GPU's peer-to-peer traffic": the only remedy for a GPU fault that is neither a
+reset nor a reboot.
+"""
 _PERSISTENT_SECONDS = 30.0
-"""After how many seconds a missing carrier or a hanging driver counts as a fault."""
+"""After how many seconds a NIC without carrier, or a hanging GPU driver, makes a node unhealthy."""
 _MIN_SLOW_REPORTS = 3
 _BOM = "\ufeff"
 
@@ -61,7 +66,9 @@ class NicReading(BaseModel):
     name: str
     flaps: int = 0
     errors: int = 0
-    """The errors within `migrate.window`. `flaps` counts the carrier losses in the same time."""
+    """How many errors the network interface had within the policy's recent period (`migrate.window`). `flaps`
+    counts its carrier losses in the same period.
+    """
     down_for: float | None = None
 
 
@@ -71,7 +78,7 @@ class GpuReading(BaseModel):
     remap_pending: bool = False
     remap_failed: bool = False
     ecc_errors: int = 0
-    """The corrected ECC errors within `migrate.window`."""
+    """How many corrected ECC errors the GPU had within the policy's recent period (`migrate.window`)."""
     temperature: int = 0
     """The lowest of the last three temperature readings, in °C."""
     no_temperature: bool = False
@@ -83,7 +90,9 @@ class GpuReading(BaseModel):
 
 
 class SensorReadings(BaseModel):
-    """The sensor readings that an agent returns for the topic `health`. Durations are in seconds."""
+    """The state of a node's NICs and GPUs, as its agent answers a `health` query. Durations are in
+    seconds.
+    """
 
     nics: list[NicReading] = []
     gpus: list[GpuReading] = []
@@ -170,8 +179,8 @@ def _gpu_issues(
 
 
 def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
-    """Parse the health command's lines `NODE [REASON]`. Other nodes' lines are ignored: clusters may share a
-    list.
+    """Yield a health issue for each line `NODE [REASON]` that the policy's health check command has printed.
+    Lines about other nodes are ignored: clusters may share a list.
     """
     for line in printed.replace(_BOM, "").splitlines():
         node, *words = line.split() or [""]
@@ -181,8 +190,8 @@ def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[Health
 
 
 def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each line that almost names a node. We don't guess: `n1: ok` may mean the
-    opposite.
+    """Yield a warning for each output line of the policy's health check command whose first word is almost a
+    node's name. The node does not count as unhealthy: a line such as `n1: ok` may mean the opposite.
     """
     by_stem, found = {_stem(node): node for node in nodes}, dict[str, str]()
     for line in printed.replace(_BOM, "").splitlines():
@@ -201,7 +210,9 @@ def _stem(word: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SlowStreak:
-    """Consecutive straggler checks that named the same node as slow. Times are on the monotonic clock."""
+    """A series of consecutive checks that all found the same node to slow the job down. Times are on the
+    monotonic clock.
+    """
 
     node: str | None = None
     first: float = 0.0

@@ -29,7 +29,9 @@ class AutoMigration:
         self._poll_at = self._sick_at = 0.0
         self._ran = self._waits = False
         self._locked_out = False
-        """Whether the next check is due as soon as the job's lock is free."""
+        """Whether a migration had to wait because another operation holds the job's lock. If so, the nodes
+        are checked again as soon as the lock is free.
+        """
 
     async def poll(self) -> None:
         """Check the job's nodes if a check is due, and migrate the job if one is unhealthy."""

@@ -34,21 +34,23 @@ _TRANSIENT_REFUSALS = (
     "store-unreachable",
     "repository-not-found",
 )
-"""Error codes of `recover` that leave the job untouched and may pass with time. They don't use up a try."""
+"""Error codes of `recover` that leave the job untouched and whose cause may go away. They don't count towards
+the policy's limit on recovery attempts.
+"""
 _REARM_INTERVAL = 60.0
-"""Seconds after which a lease is armed again, to inform witnesses that were unreachable."""
+"""Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
 _PROOF_TIMEOUT = 30.0
 """For how many seconds beyond the lease term a node's death may stay unproven before an alert is sent."""
 _SENSOR_TIMEOUT = 60.0
-"""How many seconds a failed job waits for GPUs that can't be read. A driver that hangs counts as a fault
-sooner.
+"""For how many seconds after a job has failed we keep trying to read its GPUs' health, to learn whether a GPU
+was the cause. A hanging driver counts as a GPU fault sooner.
 """
 _RETRY_INTERVAL = 5.0
 _SLOW_INTERVAL = 60.0
 
 
 class AutoRecovery:
-    """The loops that recover one job after a node loss and keep its lease armed."""
+    """The loops that recover one job after a node loss, and keep its lease registered with the witnesses."""
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
@@ -63,8 +65,8 @@ class AutoRecovery:
         return self._supervisor.state.watched == job.incarnation or self._supervisor.state.unfinished
 
     async def poll(self) -> None:
-        """Poll the job, and recover it if it has lost nodes. Also updates `JobSupervisor.whole` for
-        migrations.
+        """Check the job, and recover it if it has lost nodes. Also note whether it runs on all its nodes,
+        which automatic migration needs to know.
         """
         supervisor, rules = self._supervisor, self._supervisor.rules.recover
         job = supervisor.checker.find_job(supervisor.job)
@@ -141,9 +143,11 @@ class AutoRecovery:
         )
 
     async def _rules_after_migration(self, job: ClusterJob, liveness: Liveness) -> RecoverConfig | None:
-        """Return the recovery rules that apply after a migration attempt.
+        """Return the recovery rules that apply after a migration attempt, or None if the job is not to be
+        recovered.
 
-        A job that our own restart has left down is recovered, even if its policy does not ask for recovery.
+        A refused migration falls back to stopping and restoring the job. If that has left the job down, it is
+        recovered even if its policy does not ask for recovery.
         """
         supervisor, rules = self._supervisor, self._supervisor.rules.recover
         if liveness.lost and (
@@ -158,7 +162,9 @@ class AutoRecovery:
         return rules
 
     async def arm_lease(self) -> None:
-        """Arm the job's lease if that is due. This has its own loop, because a dead witness makes it slow."""
+        """Give the job the lease that its policy asks for, and register it with the witnesses again from time
+        to time. This has its own loop, because a dead witness makes it slow.
+        """
         supervisor, job, rules = self._supervisor, self._job, self._supervisor.rules.recover
         if not (job and rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
             return

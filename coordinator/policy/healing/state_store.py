@@ -1,4 +1,6 @@
-"""Saves and loads the healing state of each job in the state directory. Format: docs/internals/policy.md."""
+"""Saves and loads each job's history of automatic recoveries and migrations, in the state directory. Format:
+docs/internals/policy.md.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ SCHEMA = "cw-snapshot/policy-healing/1"
 
 
 class HealingStateStore:
-    """The files with the jobs' healing states.
+    """The files, one for each job, that hold its history of automatic recoveries and migrations.
 
     :param boot: the current boot id. Times saved in another boot are converted by the wall clock.
     """
@@ -28,7 +30,7 @@ class HealingStateStore:
         return sorted(path.stem for path in self._folder.glob("*.json"))
 
     def load(self, job: str, now: Instant) -> HealingState:
-        """Load a job's healing state. A job without a file gets an empty state.
+        """Load a job's history of automatic recoveries and migrations. It is empty if the job has no file.
 
         :raises StateDamagedError: the document is unreadable.
         """

@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _THREADS = 256
-"""The size of the thread pool. It is large so that calls which wait for dead nodes don't delay other jobs."""
+"""The size of the thread pool for the runner's blocking calls to agents and schedulers. It is large so that
+calls which wait for dead nodes don't delay other jobs.
+"""
 _BACKGROUND_QUERIES = 4
 """How many jobs that are not known to run are queried at once. With more, agents answer so late that they
 count as unreachable.
@@ -53,7 +55,9 @@ def _reasons(unfit: Mapping[str, str]) -> list[str]:
 
 @dataclass(slots=True)
 class HealingContext:
-    """The state that the supervisors of all jobs in a runner share."""
+    """The state that a policy runner shares between the automatic recoveries and migrations of all
+    its jobs.
+    """
 
     state_store: HealingStateStore
     log: Callable[[str], None]
@@ -63,8 +67,8 @@ class HealingContext:
     reserved: set[str] = field(default_factory=set)
     """The spare nodes that a recovery or migration in progress is about to use."""
     over: dict[str, ClusterJob] = field(default_factory=dict)
-    """The records of jobs that have ended. Records are kept for ever, so the nodes are not asked about these
-    again.
+    """The records of jobs that are known to have ended, by job id. Their files stay in the state directory,
+    so without this the runner would keep asking the nodes about them.
     """
     background_queries: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES)
@@ -76,7 +80,9 @@ class HealingContext:
 
 @dataclass(slots=True)
 class JobSupervisor:
-    """The supervisor of one job whose policy recovers or migrates it."""
+    """What the automatic recovery and migration of one job share: its rules, saved history, log and choice of
+    spares.
+    """
 
     job: str
     rules: JobRules
@@ -85,7 +91,9 @@ class JobSupervisor:
     shared: HealingContext
     state: HealingState
     open: bool = True
-    """False once no such policy selects the job. A recovery or migration in progress still finishes."""
+    """Whether the job is still watched: False once no policy that recovers or migrates jobs selects it, or
+    the runner shuts down. A recovery or migration in progress still finishes.
+    """
     nodes: Sequence[str] = ()
     whole: bool = False
     acting: int = 0
@@ -112,7 +120,9 @@ class JobSupervisor:
 
     @property
     def defers_takes(self) -> bool:
-        """Return whether scheduled takes must wait: they would fail, or hold the lock that healing needs."""
+        """Return whether the job's scheduled takes must wait for a recovery or migration: they would fail, or
+        hold the job's lock, which it needs.
+        """
         return self.acting > 0 or self.queued_at is not None
 
     async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
@@ -120,7 +130,9 @@ class JobSupervisor:
         return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
 
     def save_state(self, state: HealingState) -> bool:
-        """Replace the job's healing state and save it. Return whether it is on disk."""
+        """Replace the job's history of recoveries and migrations, and save it. Return whether it is
+        on disk.
+        """
         if state != self.state or "save" in self._logged:
             self.state = state
             try:
@@ -135,7 +147,10 @@ class JobSupervisor:
         self.shared.log(f"{self.job}: {line}")
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
-        """Log a line unless the last one on this topic had the same `gist`. Return whether it was logged."""
+        """Log a line unless it repeats the last one on this topic, and return whether it was logged.
+
+        :param gist: a value to compare instead of the line's text.
+        """
         if new := self._logged.get(topic) != (gist or line):
             self._logged[topic] = gist or line
             self.log(line)
@@ -173,8 +188,8 @@ class JobSupervisor:
                 )
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
-        """Check nodes for all health signals but `slow`. While the health command fails, its last answer
-        applies.
+        """Check nodes for the faults that the policy lists in `migrate.on`, except slowness. While the
+        policy's own health check command fails, its last answer applies.
         """
         found = await self.in_thread(self.checker.check_health, job, nodes, rules)
         if rules.command and nodes:
@@ -244,8 +259,8 @@ class JobSupervisor:
         )
 
     def _needs_nodes(self, since: float) -> bool:
-        """Return whether this job needs its nodes, even though they were idle at the monotonic time
-        `since`.
+        """Return whether this job's nodes must not become another job's spares, although they were idle at
+        the monotonic time `since`: it has just moved there, or is or may yet be recovered or migrated.
         """
         arrived = self.healed is not None and self.healed[1] >= since
         return self.acting > 0 or arrived or decisions.reserves_nodes(self.state, self.ticks)

@@ -36,9 +36,9 @@ def running_jobs(
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from here.
 
-    :param log: called with the problem of any one job; the search continues.
-    :param pods: remembers the API server's answers between calls.
-    :param takes: knows which snapshots are only in the caches.
+    :param log: called with the error of any one job; the search continues.
+    :param pods: remembers the Kubernetes API server's answers between calls.
+    :param takes: knows which snapshots are only in the agents' caches.
     """
     found = [
         *_local_jobs(JobStore(settings.state_dir), log),
@@ -67,8 +67,8 @@ def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] 
 
 
 def _namespace(owner: str) -> str:
-    """Return the Kubernetes namespace of an owner, or "". Labels can't be used, since a job chooses
-    its own.
+    """Return the Kubernetes namespace in a job's owner (`kubernetes:NAME`), or "". It is not read from the
+    job's labels, since a job can set those to anything.
     """
     kind, _, name = owner.partition(":")
     return name if kind == "kubernetes" else ""

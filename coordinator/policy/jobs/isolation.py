@@ -28,7 +28,8 @@ def isolate_job_errors(job: str, log: Callable[[str], None]) -> Iterator[None]:
 
 
 def sanitize_job(job: RunningJob) -> RunningJob:
-    """Validate a job from a record, dropping invalid labels and time limits so that it is still protected.
+    """Check a job that was read from its record, and return it without any invalid labels or time limit, so
+    that these don't keep its policy from applying.
 
     :raises InvalidNameError, TypeError: its record is damaged.
     """

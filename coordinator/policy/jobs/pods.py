@@ -13,14 +13,15 @@ from cw_snapshot.errors import CwError
 _POD = "kubernetes.pod"
 """The label that names a job's pod, or its first pod if it has several."""
 _NODES_PER_POLL = 32
-"""How many nodes are read in one poll. The server can't select nodes by taint, and a large cluster's node
-list has tens of megabytes, so the jobs' nodes are read one by one, in rotation.
+"""How many Node objects one poll fetches from the Kubernetes API, to see their taints. The server can't
+select nodes by taint, and a large cluster's node list has tens of megabytes, so the jobs' nodes are read one
+by one, in rotation.
 """
 
 
 class PodTracker:
-    """Tracks the jobs' pods and nodes. While the API server is down, its last answers keep the jobs
-    protected.
+    """Tracks the state of the jobs' pods and nodes in Kubernetes. While the API server is down, its last
+    answers are used, so that policies still apply to the jobs.
     """
 
     def __init__(self, api: Callable[[], KubernetesApi] = KubernetesApi.in_cluster) -> None:
@@ -29,10 +30,14 @@ class PodTracker:
         """The last known state of each pod, by its API path."""
         self._cordoned: set[str] = set()
         self._drains: dict[str, frozenset[str]] = {}
-        """The drain taints of each node; the node that was read longest ago is first."""
+        """For each node, the taints that say that an autoscaler is emptying it. The node that was read
+        longest ago is first.
+        """
 
     def annotate(self, jobs: Sequence[RunningJob], log: Callable[[str], None]) -> list[RunningJob]:
-        """Return the jobs with `pod` and `notices` filled in. Sends no request if no job runs in a pod."""
+        """Return the jobs with their pod's description added, and whether it is being evicted or its node
+        drained. Sends no request to Kubernetes if no job runs in a pod.
+        """
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:

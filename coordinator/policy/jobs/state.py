@@ -1,4 +1,5 @@
-"""The runner's saved state: one small JSON file for each job, replaced whenever a run begins or ends.
+"""The policy runner's saved state: one small JSON file for each job, replaced whenever a take, verification
+or drill begins or ends.
 
 Format: docs/internals/policy.md.
 """
@@ -53,23 +54,29 @@ class JobStats:
     begun_at: float = 0.0
     """When the job began, or was restored from a durable snapshot."""
     newest: str = ""
-    """The newest good snapshot, as far as the runner knows."""
+    """The id of the job's newest snapshot as far as the runner knows; empty if there is none, or it failed
+    verification.
+    """
     newest_at: float = 0.0
-    """When the take of that snapshot began; 0 if there is none."""
+    """When the take of the job's newest snapshot began, in seconds since 1970; 0 if there is none."""
     good: int = 0
     """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
     """The number of failed takes, verifications and drills, by error code."""
     failing: dict[str, str] = field(default_factory=dict)
-    """The last error message of each task that is currently failing."""
+    """The last error message of each policy task (take, verify, drill, ...) that has not succeeded since it
+    failed.
+    """
     told: list[str] = field(default_factory=list)
-    """The tasks whose failure has already been sent to the webhook."""
+    """The policy tasks (take, verify, drill, ...) whose current failure was already sent to the policy's
+    webhook.
+    """
     pauses: list[float] = field(default_factory=list)
     """The pauses of the latest takes, in seconds."""
     durables: list[float] = field(default_factory=list)
     """How many seconds each of the latest takes needed until its snapshot was durable."""
     phases: dict[str, float] = field(default_factory=dict)
-    """The duration of each part of the last take, in seconds."""
+    """How many seconds the last take spent in its preflight, in the pause, and storing the snapshot."""
     seen_bytes: int = 0
     stored_bytes: int = 0
     """Bytes stored by the last take, after deduplication and compression."""
@@ -79,12 +86,15 @@ class JobStats:
     drilled_at: float = 0.0
     """When a drill last succeeded. `verified_at` is the same for verifications."""
     schedule: dict[str, Any] = field(default_factory=dict)
-    """For the status page: `cron` and `timezone`, and `every`, `start_after` and `jitter` in seconds. Empty
-    if no takes are scheduled."""
+    """The job's schedule of takes, for the status page: the policy's fields `cron` and `timezone`, and
+    `every`, `start_after` and `jitter` in seconds. Empty if no takes are scheduled.
+    """
 
     @property
     def message(self) -> str:
-        """Return the current failures; empty if there are none."""
+        """Return one line with the error of each policy task (take, verify, ...) that is failing; empty if
+        none is.
+        """
         return "; ".join(f"{task}: {why}" for task, why in self.failing.items())
 
     @property
@@ -111,7 +121,7 @@ class JobStats:
             self.durables = [*self.durables, durable][-_MEDIAN_TAKES:]
 
     def record_failure(self, task: str, code: str, message: str) -> None:
-        """Record a failure.
+        """Count a failed take, verification or other policy task under its error code, and keep its message.
 
         :param task: the task that counts as failing until it succeeds.
         """
@@ -120,7 +130,9 @@ class JobStats:
 
 
 _STATS_FIELDS = {part.name for part in fields(JobStats)}
-"""The field names that this version knows. Another version may have written others."""
+"""The names of the fields of `JobStats`. Other fields in a saved file come from another release, and are
+ignored.
+"""
 
 
 def read_stats(state_dir: Path, job: str) -> JobStats:
@@ -144,7 +156,9 @@ def read_stats(state_dir: Path, job: str) -> JobStats:
 
 @dataclass(slots=True)
 class PolicyJobState:
-    """The runner's saved state of one job: the last run of each task, and the statistics."""
+    """What the policy runner saves about one job: when each task (take, verification, drill) last ran, and
+    statistics of their results.
+    """
 
     last_runs: dict[PolicyTask, LastRun] = field(default_factory=dict)
     stats: JobStats = field(default_factory=JobStats)
@@ -158,8 +172,8 @@ class PolicyJobState:
 
 @cache
 def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
-    """Return the validator of saved state. A value of the wrong type would fail later, in code that serves
-    all jobs.
+    """Return the pydantic validator for a job's saved state. Without it, a value of the wrong type would fail
+    later, in code that serves all jobs.
     """
     return TypeAdapter(tuple[dict[PolicyTask, LastRun], JobStats], config=ConfigDict(allow_inf_nan=False))
 
@@ -182,14 +196,14 @@ class StateStore:
         return PolicyJobState()
 
     def delete_old(self) -> None:
-        """Delete the documents of jobs that have long been inactive."""
+        """Delete the state files of jobs for which the runner has saved nothing for a long time."""
         with suppress(OSError):
             for path in self._folder.iterdir():
                 if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
                     path.unlink()
 
     def save(self, job: str, job_state: PolicyJobState, now: Instant) -> None:
-        """Replace the document of a job."""
+        """Write the runner's state of a job to its JSON file, replacing the old one."""
         document = {
             "schema": SCHEMA,
             "job": job,

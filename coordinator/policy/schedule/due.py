@@ -21,38 +21,43 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 
 _FIRST_RETRY = 60.0
-"""Seconds to wait after a failed run; doubles with each further failure."""
+"""Seconds to wait before retrying a failed take, verification or drill; doubles with each further failure."""
 _LAST_RETRY = 3600.0
 _LONGEST_GAP = 1.5
-"""The longest gap between runs after the clock was set, in cron intervals."""
+"""The longest gap between two takes on a cron schedule after the wall clock was set, as a multiple of the
+usual gap.
+"""
 _BUSY = 5.0
 """Seconds between retries while another operation takes or restores the job."""
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
-"""How many takes after a preemption notice are retried quickly, since there is no time to back off. Later
-retries wait :data:`_BUSY` seconds. Once the grace period is over too, the node is assumed to stay.
+"""How many times a failing take is tried in quick succession after a preemption notice, when there is no time
+to back off. Later tries are slower, and end with the policy's `grace` period: the node is then assumed to
+stay.
 """
 
 
 class RunReason(Enum):
-    """The reason for a run."""
+    """Why the policy runner starts a take, verification or drill."""
 
     SCHEDULE = "schedule"
     RETRY = "retry"
-    """The previous run failed."""
+    """The previous attempt at this take, verification or drill failed."""
     TIME_LIMIT = "time limit"
     NOTICE = "notice"
-    """This node received a preemption notice, or the job's pod has to leave."""
+    """This node received a preemption notice, or the job's pod is being evicted or its node drained."""
     HEALED = "healed"
-    """The job was recovered or migrated, so its cached snapshots have lost a copy."""
+    """The job was just recovered or migrated. It is taken at once, since its snapshots in the agents' caches
+    have lost the copy on the old node.
+    """
 
 
 URGENT_REASONS = (RunReason.NOTICE, RunReason.TIME_LIMIT)
 
 
 class RunOutcome(Enum):
-    """How a run ended."""
+    """How a take, verification or drill that the policy runner started has ended."""
 
     GOOD = "good"
     FAILED = "failed"
@@ -61,23 +66,29 @@ class RunOutcome(Enum):
     GONE = "gone"
     """The job has ended."""
     HARMED = "harmed"
-    """The run failed and may have harmed the job, so there is no retry before the next scheduled run."""
+    """The take failed and may have harmed the job, so it is not retried before the next scheduled one."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobTiming:
-    """When a policy wants a task to run, in seconds. At most one of `every` and `cron` is set."""
+    """When a job's takes, verifications or drills are due: at an interval (`every`) or at `cron` times, never
+    both, and on triggers. Durations are in seconds.
+    """
 
     every: float | None = None
     cron: Cron | None = None
     start_after: float | None = None
-    """The delay from the job's start to its first run; None means one interval."""
+    """Seconds from the job's start to its first scheduled take or other task; None means one interval."""
     jitter: float = 0.0
-    """Jobs with the same policy are spread over this period."""
+    """The longest delay, in seconds, that is added to a job's schedule so that jobs with the same policy are
+    not all taken at once.
+    """
     queue: bool = False
-    """If set, a run that falls due during the previous one starts right after it instead of being skipped."""
+    """Whether a take that falls due during the previous one starts right after it, instead of being
+    skipped.
+    """
     before_limit: float | None = None
-    """Take the job this long before its time limit."""
+    """How many seconds before its Slurm allocation ends the job is taken; None for no such take."""
     on_notice: bool = False
     on_pod_notice: bool = False
 
@@ -97,35 +108,45 @@ class ScheduledJob:
     """When the job started, on the monotonic clock."""
     timing: JobTiming
     limit: float | None = None
-    """When the job's allocation ends, on the wall clock."""
+    """When the job's Slurm allocation ends, in seconds since 1970; None if that is unknown."""
     healed: float | None = None
     """When the job was last recovered or migrated, on the monotonic clock."""
     grace: float = 0.0
-    """For how many seconds a take before preemption or the time limit is retried."""
+    """For how many seconds a failing take is retried when preemption or the job's time limit is near."""
 
 
 class LastRun(NamedTuple):
-    """What the scheduler remembers of a task's last run for one job. It is saved, and outlives the runner."""
+    """What the policy runner remembers of a job's last take, verification or drill, to compute when the next
+    is due. It is saved, and outlives the runner.
+    """
 
     incarnation: int
     cursor: float
-    """Cron times up to this wall-clock time are done."""
+    """The wall-clock time up to which the job's cron schedule has been handled. The first cron time after it
+    is due next.
+    """
     seen: float
     """When the runner first saw the job, on the monotonic clock."""
     begun: float | None = None
-    """When the last run began, on the monotonic clock."""
+    """When the job's last take, verification or drill began, on the monotonic clock; None before
+    the first.
+    """
     ended: float | None = None
-    """When the last run ended, on the monotonic clock; None while it is in progress."""
+    """When the job's last take, verification or drill ended, on the monotonic clock; None while it is in
+    progress.
+    """
     failures: int = 0
-    """Consecutive failures."""
+    """How many times in a row this task (take, verification or drill) has failed for the job."""
     retry: float | None = None
-    """When to retry, on the monotonic clock, unless a scheduled run comes first."""
+    """When to retry the failed take, verification or drill, on the monotonic clock, unless a scheduled one
+    comes first.
+    """
     warned: bool = False
     """Whether the job has already been taken because of its time limit."""
     noticed: bool = False
     """Whether the job needs an immediate take, because it is about to lose its node."""
     tries: int = 0
-    """How many takes have failed since the job began to need an immediate one."""
+    """How many takes have failed since the job got a preemption notice, or came near its time limit."""
 
     @classmethod
     def initial(cls, job: ScheduledJob, now: Instant) -> LastRun:
@@ -153,9 +174,9 @@ def urgent_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | N
 
 
 def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:
-    """Return when the next run for a job is due and why, or None if none will be.
+    """Return when a job's next take, verification or drill is due and why, or None if none will be.
 
-    Without failures, runs start at most one interval plus one run apart.
+    Without failures, two start at most the policy's interval plus the duration of the first apart.
     """
     if job.timing.never:
         return None
@@ -193,14 +214,16 @@ def _by_schedule(job: ScheduledJob, last_run: LastRun, now: Instant) -> float | 
 
 
 def _jitter_offset(job: ScheduledJob) -> float:
-    """Return the job's share of the jitter, in seconds. It depends only on the job's id."""
+    """Return the seconds by which this job's schedule is delayed, so that jobs with one policy are not all
+    taken at once. It is a fraction of the policy's `jitter` that depends only on the job's id.
+    """
     if not job.timing.jitter:
         return 0.0
     return crc32(job.job.encode()) / 2**32 * job.timing.jitter
 
 
 def begin_run(job: ScheduledJob, last_run: LastRun, why: RunReason, now: Instant) -> LastRun:
-    """Record the start of a run."""
+    """Return `last_run`, updated for a take, verification or drill that starts now."""
     return last_run._replace(
         cursor=max(last_run.cursor, now.wall - _jitter_offset(job)),
         begun=now.ticks,
@@ -220,7 +243,8 @@ def end_run(
     now: Instant,
     urgent_for: float = 0.0,
 ) -> LastRun:
-    """Record the end of a run.
+    """Return `last_run`, updated for a take, verification or drill that has just ended, with the time of any
+    retry.
 
     :param urgent_for: for a run before preemption or the time limit, the seconds since its first try began.
     """
@@ -249,7 +273,9 @@ def end_run(
 
 
 def after_clock_change(job: ScheduledJob, last_run: LastRun, now: Instant) -> LastRun:
-    """Adjust a job's cron state after the wall clock was set, or may have been while no runner was active."""
+    """Adjust when a job on a cron schedule is next due, after the wall clock was set, or may have been while
+    no runner was active.
+    """
     cron = job.timing.cron
     if cron is None or last_run.noticed:
         return last_run
@@ -263,8 +289,8 @@ def after_clock_change(job: ScheduledJob, last_run: LastRun, now: Instant) -> La
 
 
 def after_runner_death(last_run: LastRun, now: Instant) -> LastRun:
-    """Schedule an immediate repeat of a run that the runner's death interrupted, since its outcome is
-    unknown.
+    """Schedule an immediate repeat of a take, verification or drill that the runner's death interrupted,
+    since its outcome is unknown.
     """
     if last_run.begun is None or last_run.ended is not None:
         return last_run
@@ -272,9 +298,10 @@ def after_runner_death(last_run: LastRun, now: Instant) -> LastRun:
 
 
 def after_boot(last_run: LastRun, now: Instant, wall: float) -> LastRun:
-    """Adjust the saved times after a reboot, which resets the monotonic clock.
+    """Convert the saved times of a job's last take, verification or drill after a reboot, which resets the
+    monotonic clock.
 
-    :param wall: when the last run began, by the wall clock.
+    :param wall: when that task began, by the wall clock.
     """
     begun = None if last_run.begun is None else now.ticks - max(0.0, now.wall - wall)
     ended = begun if last_run.ended is not None else None

@@ -10,14 +10,14 @@ import math
 from dataclasses import dataclass
 
 _MIN_DURABLE_MULTIPLE = 2.0
-"""The shortest interval, as a multiple of the time until a snapshot is durable: storing runs beside
-the job.
+"""The shortest interval between takes, as a multiple of the time that a take needs until its snapshot is
+durable. Storing a snapshot competes with the running job, so it must not go on all the time.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class IntervalChoice:
-    """An interval and the reason for it."""
+    """The chosen interval between a job's takes, and a sentence for the user that explains it."""
 
     seconds: float
     why: str

@@ -1,5 +1,5 @@
-"""Adds jobs to the index that a release without an index has started, around an upgrade or after a
-rollback.
+"""Completes the index of running jobs with those started by an older release, which kept no index. Such jobs
+exist around an upgrade or after a rollback.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ _PROCESSES_SECONDS = 30
 _SLACK_NANOSECONDS = 2 * 10**9
 """The tolerance when comparing file times, which some file systems round."""
 _searching = threading.Lock()
-"""Lets an agent's threads share one scan of all records."""
+"""The lock held while all job records are scanned to fill the index, so that an agent's threads share one
+scan.
+"""
 
 
 def backfill_index(
     index: JobIndex, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
 ) -> set[str]:
-    """Add index entries for the jobs that may run, and mark the index complete. An interrupted scan is
-    repeated.
+    """Scan job records, add the jobs that may still run to the index of running jobs, and mark the index
+    complete. If this is interrupted, the next reader scans again.
 
     :param written: the jobs to examine, and when each one's record was written.
     :return: the jobs that may run. They have no entries if the state directory is full or read-only.
@@ -68,8 +70,9 @@ def modification_time(folder: Path) -> int | None:
 
 @contextmanager
 def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
-    """Update the index's stamp after we change a folder of records, so that the change triggers no
-    new scan.
+    """Wrap our own change to a folder of job records, and store the folder's new modification time in the
+    index of running jobs. Otherwise the change would look like an older release's, and cause a scan of the
+    records.
     """
     was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
     yield
@@ -93,7 +96,9 @@ def jobs_with_processes(jobs: Path) -> set[str]:
 
 @lru_cache(maxsize=1)
 def _inits(_period: int) -> dict[str, set[str]]:
-    """Scan /proc for cw-init processes, and return their job ids by folder of records."""
+    """Scan /proc for cw-init processes, and return their job ids, grouped by the folder that holds the job's
+    record.
+    """
     found: dict[str, set[str]] = {}
     for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
         # The name first: reading a command line waits for the process's memory.

@@ -24,9 +24,10 @@ kept.
 
 
 class JobIndex:
-    """An index whose entries are empty files named `JOB@RANDOM`. Safe for any number of processes.
+    """An index of the jobs that may be running. Its entries are empty files named `JOB@RANDOM`. Safe for any
+    number of processes.
 
-    :param kind: the name of the folder of records.
+    :param kind: the name of the folder of job records that it covers, in the state directory.
     :param durable: sync the entries, for jobs that outlive a crash of this machine.
     """
 
@@ -35,7 +36,7 @@ class JobIndex:
         self._durable = durable
 
     def entries(self) -> dict[str, list[str]]:
-        """Return the file names of the entries, by job id."""
+        """Return, by job id, the names of the empty files that mark the job as possibly running."""
         found: dict[str, list[str]] = {}
         for name in _names(self._folder):
             if not name.startswith("."):
@@ -44,15 +45,17 @@ class JobIndex:
 
     @contextmanager
     def adding(self, job: str) -> Iterator[None]:
-        """Create an entry for a job and keep it locked. Write the job's record within this context."""
+        """Mark a job as possibly running, with an index file that stays locked so that nobody removes it.
+        Write the job's record within this context.
+        """
         with self._file(f"{job}@{os.urandom(8).hex()}"):
             if self._durable:
                 sync_folder(self._folder)
             yield
 
     def add_missing(self, jobs: Iterable[str]) -> bool:
-        """Add entries for jobs whose records exist already. Return False if the state directory is full or
-        read-only.
+        """Add jobs whose records exist already to the index of running jobs. Return False if the state
+        directory is full or read-only.
         """
         try:
             for job in set(jobs) - self.entries().keys():
@@ -63,7 +66,8 @@ class JobIndex:
         return True
 
     def drop(self, job: str, entries: Iterable[str], is_over: Callable[[], bool]) -> bool:
-        """Remove entries of a job that seems to have ended, as far as the file system allows.
+        """Remove a job that seems to have ended from the index of running jobs. File system errors are
+        ignored.
 
         :param is_over: reads the record again to confirm that the job has ended. Its answer is returned.
         """
@@ -98,8 +102,8 @@ class JobIndex:
 
     @property
     def stamp(self) -> int | None:
-        """Return the time that :meth:`mark_complete` was given, or None if the records have never been
-        scanned.
+        """Return the time, in nanoseconds, that was stored when the index was last marked as listing all
+        running jobs; None if the job records have never been scanned.
         """
         try:
             return (self._folder / ".complete").stat().st_mtime_ns
@@ -107,9 +111,9 @@ class JobIndex:
             return None
 
     def mark_complete(self, stamp: int = 0) -> None:
-        """Note that every job which may run has an entry.
+        """Note that the index lists every job that may be running, so that the job records need no scan.
 
-        :param stamp: a file's time, in nanoseconds.
+        :param stamp: the modification time of the folder of records for which that holds, in nanoseconds.
         """
         with self._file(".complete", stamp):
             pass

@@ -13,7 +13,9 @@ from cw_snapshot.coordinator.records.index import backfill
 from cw_snapshot.coordinator.records.index.entries import JobIndex
 
 _CHECKED_PER_START = 8
-"""How many random entries each job start checks for having ended."""
+"""How many jobs, picked at random from the index of running jobs, each job start checks and removes if they
+have ended.
+"""
 
 
 class NodeJobIndex(JobIndex):
@@ -27,7 +29,9 @@ class NodeJobIndex(JobIndex):
         self._jobs, self._is_over = state_dir / "jobs", is_over
 
     def jobs(self) -> dict[str, list[str]]:
-        """Return the jobs that may run, whichever release started them, with their entries."""
+        """Return the jobs that may be running on this node, each with the names of its index files. Includes
+        jobs started by older releases, which kept no index.
+        """
         if not self._jobs.is_dir():
             return {}
         found = set[str]()
@@ -45,9 +49,11 @@ class NodeJobIndex(JobIndex):
         return self.drop(job, entries, partial(self._is_over, job))
 
     def before_start(self, job: str) -> None:
-        """Drop a few entries of ended jobs, so that the index stays short even if nobody reads it.
+        """Remove a few ended jobs from the index of running jobs, so that it stays short even if nobody reads
+        it.
 
-        In a new state directory, also mark the index complete, which saves the first scan.
+        In a new state directory, also mark the index complete, so that its first reader need not scan the job
+        records.
         """
         entries = self.entries()
         for name in {

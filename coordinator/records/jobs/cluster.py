@@ -47,34 +47,36 @@ class ClusterJob:
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     former_addresses: dict[str, str] = field(default_factory=dict)
-    """Maps the addresses that the job had in earlier allocations to its current ones."""
+    """Maps the IP addresses that the job had on earlier nodes, before a restore, to its current ones."""
     ends: float | None = None
     """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
     stopped: bool = False
     """Whether `stop` has ended the job on every node that could still run it."""
     redirects: list[list[Any]] = field(default_factory=list)
-    """The ports that migrations have relocated, oldest first: kind, address, port, and where new connections
-    go.
+    """The job's ports that migrations have moved to another node, oldest first. Each is [kind, address, port,
+    real address]: new connections to that address and port go to the real address.
     """
     aliases: list[list[Any]] = field(default_factory=list)
-    """The UDP ports that were relocated in this incarnation, in the form of `redirects`
-    (docs/internals/routes.md).
+    """The job's UDP ports that have moved to another address in this incarnation. Each is [kind, address,
+    port, real address]; see docs/internals/routes.md.
     """
     owner: str = ""
-    """The job's owner (see :mod:`owners`); empty if it follows from `user`."""
+    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`; empty if it is the user in the field
+    `user`.
+    """
     lease: float = 0
     """The term of the job's lease in seconds; 0 if it has none (docs/internals/leases.md)."""
     stop_asked: bool = False
     """Whether `stop` has begun or `take --stop` has ended the job, so that it must not be recovered."""
     leaving: list[str] = field(default_factory=list)
-    """The nodes that a restart or recovery is taking the job away from. If the job is down, that is
-    unfinished.
+    """The nodes that the job is being moved off, by a recovery or by a stop and restore. If this is set and
+    the job is down, that move is unfinished.
     """
 
     first_started: str = ""
     """For a restored job, when `run` first started it. Empty if unknown."""
     start_findings: list[dict[str, Any]] = field(default_factory=list)
-    """The preflight findings from the start of all trees, in the form of `JobRecord.start_findings`."""
+    """The findings of the preflight checks when the job's trees were started, each as a JSON object."""
 
     @property
     def may_run_on(self) -> list[str]:
@@ -91,8 +93,8 @@ def first_start_of(record: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class OpenMigration:
-    """The record of an unfinished migration. It exists from just before the prepare phase (YIELD) until every
-    node has committed or aborted.
+    """The coordinator's record of an unfinished migration. It exists from just before the nodes prepare to
+    commit (the phase YIELD) until every node has committed or aborted.
     """
 
     operation: str
@@ -103,7 +105,9 @@ class OpenMigration:
     after: dict[str, Any]
     """The job's record as it will be if the migration commits (outcome `went`)."""
     verdict: str = ""
-    """The outcome, `went` (committed) or `ended` (aborted). Empty until the job's record agrees with it."""
+    """The migration's outcome, `went` (committed) or `ended` (aborted). Empty until it is known and the job's
+    record has been updated to match.
+    """
 
     @property
     def job_after(self) -> ClusterJob:
@@ -156,7 +160,9 @@ class ClusterJobStore:
         return found is None or found.stopped
 
     def mark_inactive(self, job: ClusterJob) -> None:
-        """Remove a job from :meth:`active`. Call it when no tree of this record runs or is about to."""
+        """Remove a job from the index of jobs that may be running. Call it when none of its trees runs or is
+        about to.
+        """
         self.index.drop(job.id, self.index.entries().get(job.id, ()), lambda: self.find(job.id) == job)
 
     @contextmanager
@@ -174,15 +180,15 @@ class ClusterJobStore:
         return self._locked(job, ".lock")
 
     def restart_lock(self, job: str) -> AbstractContextManager[None]:
-        """Hold the lock that says that the job is being restarted or recovered, so that its trees may end
-        meanwhile.
+        """Hold the lock that tells other commands that the job is being recovered, or stopped and restored on
+        other nodes, so that they don't take its ended trees for a failure.
 
         :raises BusyError: another command is bringing it back.
         """
         return self._locked(job, ".returning")
 
     def is_locked(self, job: str) -> bool:
-        """Return whether some command holds the job's :meth:`lock`."""
+        """Return whether some command holds the lock that a start, take or restore of the job needs."""
         return bool(lock_is_held(self._folder / f"{job}.lock"))
 
     def is_changing(self, job: str) -> bool:
@@ -209,7 +215,8 @@ class ClusterJobStore:
         return job
 
     def clear_leaving(self, job: ClusterJob) -> None:
-        """Clear `leaving` of a job that still runs after the command that was to restart it has died.
+        """Remove the note that a job is being moved off some nodes (`leaving`), if it still runs and the
+        command that was to stop and restore it has died.
 
         Otherwise the job's next failure would look like an unfinished restart.
         """

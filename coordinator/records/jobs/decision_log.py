@@ -1,4 +1,5 @@
-"""A node's log of migration outcomes, and the keys of the migrations that this node decides.
+"""A node's log of whether each migration committed or aborted. The node that decides this also keeps the
+migration's key, which signs the datagrams in which other nodes ask for the outcome.
 
 moves/OPERATION/verdict      a symbolic link to `went` (committed) or `ended` (aborted); never changed
 moves/OPERATION/key.json     only on the node that decides
@@ -19,11 +20,17 @@ from cw_snapshot.coordinator.state import make_private_dir, read_json, sync_fold
 from cw_snapshot.errors import CwError
 
 PREPARED_FILE = "promise.json"
-"""The file in a job's folder that says that a tree is prepared for a migration and awaits the outcome."""
+"""The name of the file, in a job's folder, that says that this node is ready to commit a tree's migration and
+awaits the decision to commit or abort.
+"""
 FOOTPRINT_FILE = "footprint.json"
-"""The file in a job's folder that lists what a migration's target has created, until the tree is prepared."""
+"""The name of the file, in a job's folder, that lists what a migration has created on its target node, for
+cleaning up. It exists until the node is ready to commit.
+"""
 _KEPT = timedelta(days=90)
-"""How long outcomes are kept. A node that was unreachable may ask long after the migration."""
+"""How long a node remembers whether a migration committed or aborted. A node that was unreachable may ask
+long afterwards.
+"""
 
 
 class DecisionLog:
@@ -38,7 +45,7 @@ class DecisionLog:
     def open(self, operation: str, key: str | None) -> None:
         """Create the folder for a migration's outcome, and delete those of old migrations.
 
-        :param key: the migration's key if this node decides the outcome, else None.
+        :param key: the key that signs the messages about the outcome, if this node decides it; else None.
         """
         for old in make_private_dir(self._migrations).iterdir():
             with suppress(FileNotFoundError):
@@ -50,7 +57,9 @@ class DecisionLog:
             sync_folder(self._migrations)
 
     def key(self, operation: str) -> str | None:
-        """Return a migration's key, or None unless this node decides its outcome."""
+        """Return the key that signs the messages about a migration's outcome, or None unless this node
+        decides that outcome.
+        """
         with suppress(CwError):
             key: str | None = read_json(self._folder(operation) / "key.json")
             return key
@@ -63,9 +72,11 @@ class DecisionLog:
             return None
 
     def write(self, operation: str, outcome: MigrationOutcome) -> MigrationOutcome:
-        """Record an outcome unless there is one already, and return the one that holds.
+        """Record that a migration has committed or aborted, unless an outcome is recorded already. Return the
+        one that holds.
 
-        The deciding node syncs it to disk. Elsewhere it need not outlive the paused trees.
+        The node that decides the outcome syncs it to disk. The others need not: a crash also ends their
+        paused trees.
         """
         folder = make_private_dir(self._folder(operation))
         with suppress(FileExistsError):

@@ -54,13 +54,15 @@ def is_named_for(job: str, owner: str) -> bool:
 
 
 def is_shared(job: str, one: str, other: str) -> bool:
-    """Return whether two owners have the same right to an id, as a user and a namespace of one name do."""
+    """Return whether two owners may both use a job id, because it begins with the name of each. That happens
+    if a user and a Kubernetes namespace have the same name.
+    """
     return is_named_for(job, one) and is_named_for(job, other)
 
 
 def shorten_id(name: str) -> str:
-    """Shorten a name that we have composed to a valid job id. A long one ends in its hash, so it stays
-    distinct.
+    """Shorten a generated job id to the longest allowed length. A shortened one ends in a hash of the whole,
+    so it stays distinct.
     """
     if len(name) <= LONGEST_ID:
         return name

@@ -92,8 +92,8 @@ class JobState(Enum):
     LOST = "lost"
     """The job is gone without an exit status: its cw-init was killed, or the machine was restarted."""
     ELSEWHERE = "elsewhere"
-    """The job runs, but its pids are not valid here: it is in another container, or this command is part of
-    it.
+    """The job runs, but its recorded pids are not valid in our pid namespace: the job is in another
+    container, or this command runs inside the job.
     """
 
 
@@ -112,7 +112,7 @@ class JobRecord:
     init: int
     init_starttime: int
     root: int
-    """Pid of the job root inside its pid namespace."""
+    """The pid of the job's root process, inside the job's own pid namespace."""
     boot: str
     started: str
     """When this incarnation started, in UTC and ISO 8601."""
@@ -122,14 +122,18 @@ class JobRecord:
     ends: float | None = None
     """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
     space: int = 0
-    """The inode of the pid namespace in which `init` is valid; 0 in records of older versions."""
+    """The inode of the pid namespace in which the recorded pid of cw-init is valid; 0 in records of older
+    versions.
+    """
     inside: int = 0
     """Inode of the job's own pid namespace."""
     owner: str = ""
-    """The job's owner (see :mod:`owners`); empty if it follows from `user`."""
+    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`; empty if it is the user in the field
+    `user`.
+    """
     standby: str = ""
-    """For a job in a container, PID-STARTTIME of its cw-standby. If that started the job, it is
-    also `init`.
+    """For a job in a container, the pid and start time of its cw-standby, as PID-STARTTIME. A standby that
+    started the job itself also stands in for cw-init in this record.
     """
     former_addresses: dict[str, str] = field(default_factory=dict)
     """Maps the job's earlier addresses to its current ones, for a job in a container with its own network."""
@@ -209,8 +213,8 @@ class JobStore:
         """Return the record of a job that runs.
 
         :raises JobNotRunningError: the job does not run.
-        :raises JobIsRestoredError: a restore of the job is still in progress.
-        :raises JobOutOfSightError, PartOfJobError: it is running out of reach.
+        :raises JobBeingRestoredError: a restore of the job is still in progress.
+        :raises JobOutOfSightError, PartOfJobError: it runs, but its pids are not valid in our pid namespace.
         """
         runs = self.knows(job) and self.find(job).runs
         if not runs and (operation := running_restore(self._jobs.parent, job)):
@@ -233,7 +237,7 @@ class JobStore:
                 raise JobRunsError(job=job, incarnation=view.record.incarnation, pid=view.record.init)
 
     def names(self) -> list[str]:
-        """Return the names of all jobs ever started here. Costs as much as the node's history."""
+        """Return the ids of all jobs ever started on this node. The cost grows with their number."""
         return sorted(folder.name for folder in self._jobs.iterdir()) if self._jobs.is_dir() else []
 
     def all(self) -> list[JobView]:
@@ -251,8 +255,8 @@ class JobStore:
         return list(found.values())
 
     def _has_ended(self, job: str) -> bool:
-        """Return whether a job of any owner has certainly ended, and no migration has left work for the
-        agent.
+        """Return whether a job, whoever owns it, has certainly ended, and has no unfinished migration that
+        this node's agent must still complete or undo.
         """
         if not _NAME_PATTERN.fullmatch(job):
             return True
@@ -298,7 +302,9 @@ class JobStore:
         return incarnation, make_private_dir(self.folder(job) / str(incarnation))
 
     def free_incarnation(self, job: str, least: int) -> int:
-        """Return the first number from `least` on that no earlier incarnation, or failed start, has used."""
+        """Return the first incarnation number from `least` on that no earlier incarnation, or failed start,
+        has used.
+        """
         incarnation = least
         with suppress(JobNotFoundError):
             incarnation = max(least, self.find(job).record.incarnation + 1)
@@ -332,12 +338,14 @@ def read_records(
 
 
 def tree_store(state_dir: Path, tree: int) -> JobStore:
-    """Return the store for one tree number of multi-node jobs. A node may hold several trees of a job."""
+    """Return this node's records of all multi-node jobs' trees that have the number `tree`. Each number has
+    its own folder, since a node may hold several trees of one job.
+    """
     return JobStore(state_dir / "trees" / str(tree))
 
 
 def tree_stores(state_dir: Path) -> dict[int, JobStore]:
-    """Return this node's job stores for the trees of multi-node jobs, by tree number."""
+    """Return this node's records of the trees of multi-node jobs: one `JobStore` for each tree number."""
     folder = state_dir / "trees"
     names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
     return {tree: tree_store(state_dir, tree) for tree in sorted(map(int, filter(str.isdecimal, names)))}

@@ -25,7 +25,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
 _SWEEP_PARTS = 20
-"""A sweep sleeps this many times as long as it works, so that the process keeps answering requests."""
+"""The ratio of sleep to CPU time in the thread that removes long-ended jobs, so that its process keeps
+answering requests.
+"""
 
 
 class JobNotEndedError(CwError):
@@ -43,19 +45,19 @@ def _stores(state_dir: Path) -> list[JobStore]:
 
 
 def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore]:
-    """Return this node's job stores that have a record of the job or its trees; with `uid`, only
-    that user's.
+    """Return the folders of job records (`JobStore`) on this node that have the job or one of its trees; with
+    `uid`, only where that user owns it.
     """
     known = [store for store in _stores(state_dir) if store.knows(job)]
     return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
 
 
 def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | None = None) -> bool:
-    """Remove all that this node has of a job. Returns whether it had any.
+    """Delete this node's records and logs of a job. Returns whether it had any.
 
     :param uid: the ordinary user who asks; None for root.
-    :param ended_before: leave it if it ended later, in seconds since 1970.
-    :raises JobNotEndedError, JobIsRestoredError, BusyError: it is in use.
+    :param ended_before: keep the job if it ended later than this, in seconds since 1970.
+    :raises JobNotEndedError, JobBeingRestoredError, BusyError: the job is in use.
     """
     with ExitStack() as locks:
         locked = stores_with_job(state_dir, job, uid)
@@ -106,7 +108,9 @@ def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
 
 
 def _end_of(record: JobRecord) -> float:
-    """Return when a job ended, or for a lost one, the time of its last sign of life."""
+    """Return when a job ended, in seconds since 1970. If it left no exit status, that is when its log or
+    folder last changed.
+    """
     times = [0.0]
     for path in (record.status, record.log, Path(record.status).parent):
         with suppress(OSError):
@@ -115,7 +119,7 @@ def _end_of(record: JobRecord) -> float:
 
 
 def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAnswer:
-    """Remove a job from this node, for the agent's topic `remove`.
+    """Handle a `remove` request to the agent: delete a job's records and logs from this node.
 
     The request has `job`, and `who`, which the agent adds. The response has `removed`.
     """
@@ -147,7 +151,9 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
 
 
 def expire_in_background(settings: Settings) -> None:
-    """Apply `keep_ended_jobs_for`, if it is set, for as long as this process lives."""
+    """Start a thread that keeps removing the records and logs of jobs that ended longer ago than the setting
+    `keep_ended_jobs_for`. Does nothing if that is not set.
+    """
 
     def sweep(age: timedelta) -> None:
         while True:

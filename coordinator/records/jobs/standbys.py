@@ -1,4 +1,6 @@
-"""Containers that wait for a job, in the state directory of their node (docs/internals/standby.md)."""
+"""A node's records of the containers whose standby waits for a job to be started or restored in them. See
+docs/internals/standby.md.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +27,16 @@ def process_key(pid: int, starttime: int) -> str:
 
 
 def builds_registry(state_dir: Path) -> Path:
-    """Return the folder in which agents record their standby folders and the library builds in use there."""
+    """Return the folder in which agents record the folders that they offer to containers, and which builds of
+    our preloaded libraries are in use there.
+    """
     return state_dir / "standbys" / "builds"
 
 
 def mark_saved(record: JobRecord) -> None:
-    """Mark a job as saved before `take --stop` kills it, so that its standby exits with 75."""
+    """Note that `take --stop` is about to kill a job after its snapshot. The container's standby then exits
+    with status 75, which tells Kubernetes that the job was saved and has not failed.
+    """
     if record.standby:
         with suppress(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
@@ -64,7 +70,7 @@ class TargetContainer:
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """A cw-standby that asks for tree number `tree` of `trees`."""
+    """A container's cw-standby that waits to run one tree of a job: number `tree`, out of `trees` in all."""
 
     job: str
     tree: int
@@ -74,8 +80,8 @@ class Standby:
     findings: list[dict[str, Any]] = field(default_factory=list)
     """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
     connects_early: bool = False
-    """Whether the standby's agent can set NCCL_RUNTIME_CONNECT=0. Ranks that differ in it hang, so all or
-    none set it.
+    """Whether the standby's agent can set NCCL_RUNTIME_CONNECT=0, which makes NCCL connect ranks at start-up
+    instead of at first use. Ranks that differ in it hang, so all or none set it.
     """
 
     @classmethod
@@ -95,8 +101,8 @@ class Standby:
 
 
 class StandbyRegistry:
-    """The files about this node's standbys. Each is named after a process, and is void once that
-    has exited.
+    """The files that record which job each container on this node asks for, and which standbys are waiting.
+    Each is named after a process, and is void once that has exited.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -127,7 +133,9 @@ class StandbyRegistry:
         return [Standby.from_json(document) for document in found if document and document["job"] == job]
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
-        """Store the decision of the job's tree 0 for a waiting standby to pick up."""
+        """Leave a waiting standby the answer to its request to start or restore its tree. The node with the
+        job's tree 0 decides that for all of the job's standbys.
+        """
         write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 
     def pop_answer(self, key: str) -> dict[str, Any] | None:
@@ -146,6 +154,6 @@ def _process_alive(path: Path) -> bool:
 
 
 def pid_of(key: str) -> int | None:
-    """Return the pid in a :func:`process_key`, if that process is still running."""
+    """Return the pid in a string PID-STARTTIME if that process is still running, or else None."""
     pid, starttime = map(int, key.split("-"))
     return pid if process_alive(pid, starttime, procfs.boot_id()) else None

@@ -1,4 +1,6 @@
-"""The preflight findings of a job's start: their form in its record, and the refusal (docs/starting.md)."""
+"""The findings of the preflight checks at a job's start: storing them in its record, and refusing the start
+if the setting `strict_start` is on.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _LONGEST = 600
-"""The most characters of evidence that are kept. A job's user can make it arbitrarily long."""
+"""The most characters of a finding's detail text (`evidence`) that a job's record keeps. The job's user can
+make it arbitrarily long.
+"""
 
 
 class StartRefusedError(CwError):

@@ -34,9 +34,10 @@ class JobIdTakenError(CwError):
 
 
 def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
-    """Return whether an existing job prevents `claimant` from using its id.
+    """Return whether an existing job prevents the owner `claimant` from using its id.
 
-    Another owner's job does so even after it has ended, unless both owners have the same right to the id.
+    Another owner's job does so even after it has ended, unless the id begins with the name of both owners: a
+    user and a Kubernetes namespace may have the same name.
     """
     if isinstance(job, JobView):
         name, owner, over = job.record.id, owner_of(job.record), not job.runs
@@ -98,8 +99,8 @@ class UserJobRecords(JobRecords):
         return [view.record.id for view in self.all()]
 
     def refuse_if_running(self, job: str) -> None:
-        """Also check that the id is not another owner's. Every start and restore calls this under the job's
-        lock.
+        """Check that a job does not run, and that its id is not another owner's. Every start and restore
+        calls this under the job's lock.
 
         :raises JobIdTakenError: the id is another owner's: see :func:`blocks_id`.
         """
@@ -116,9 +117,8 @@ def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
 
 
 def user_tree_store(state_dir: Path, tree: int, uid: int | None) -> JobStore:
-    """Return the :func:`tree_store` restricted to one uid's jobs, or unrestricted if `uid` is None.
-
-    :func:`tree_store` as a user sees it; all of it for None.
+    """Return this node's records of multi-node jobs' trees with the number `tree`: those of one uid, or all
+    if `uid` is None.
     """
     return (
         tree_store(state_dir, tree) if uid is None else UserJobRecords(state_dir / "trees" / str(tree), uid)

@@ -1,5 +1,5 @@
-"""Aborting a running operation, or waiting for it, through the process of its command, which
-resumes the job.
+"""Aborting a running operation, or waiting for its end. An abort signals the command that leads the
+operation, and that command resumes the job.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
 _EXIT_TIMEOUT = timedelta(seconds=5)
-"""How long to wait for a process to exit after its operation has ended. One that uses us as a library never
-does.
+"""How long to wait for a coordinator's process to exit after its operation has ended. A program that uses our
+Python API does not exit then.
 """
 
 
@@ -203,7 +203,9 @@ def wait(folder: Path) -> dict[str, Any]:
 
 
 def _await(folder: Path, command: int) -> None:
-    """Wait until the command exits, or until it has outlived its operation."""
+    """Wait until the command that leads an operation exits, or the operation has ended and the command stays
+    alive anyway.
+    """
     gone = select.poll()
     gone.register(command, select.POLLIN)
     ended: float | None = None

@@ -1,4 +1,6 @@
-"""Deleting old operation records, so that no job or user pushes out another job's newest."""
+"""Deleting old operation records. Each job's newest is exempt from the limit on their number, so that a busy
+job or user can't displace it.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +18,22 @@ from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.state import StateDamagedError, read_json, write_json
 
 MAX_JOBS = 1000
-"""How many jobs keep their newest records beyond `keep_operations`."""
+"""For how many jobs the newest operation records are kept even if that exceeds the limit on the number of
+records (the setting `keep_operations`).
+"""
 _INDEX = "operations-index.json"
 _NAME = re.compile(r"\d{8}T\d{6}Z-[a-z]+-[0-9a-f]{8}(\.\d+)?")
 _STARTUP_GRACE = timedelta(minutes=1)
-"""A folder without a record that is younger than this belongs to an operation that is just starting."""
+"""How long an operation's folder may lack its record before it can be deleted. Until then the operation may
+be just starting.
+"""
 
 
 class OperationSummary(NamedTuple):
     """The fields of a finished operation that decide whether its record is kept."""
 
     owner: str
-    """The job's owner; empty for a node's part of an operation."""
+    """The job's owner; empty in the record that a participant keeps of its side of an operation."""
     job: str
     made_snapshot: bool
     written: int
@@ -35,9 +41,10 @@ class OperationSummary(NamedTuple):
 
 
 def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX_JOBS) -> set[str]:
-    """Return each job's newest record, and the record of its newest snapshot, which `recover` reads.
+    """Return the names of the operation records to keep: each job's newest, and that of the take of its
+    newest snapshot, which `recover` reads.
 
-    With too many jobs, the owner who has most of them loses the oldest.
+    Beyond `most_jobs` jobs, the oldest jobs of the owner with the most jobs are left out.
     """
     jobs: dict[tuple[str, str], list[str]] = {}
     for name in sorted(entries, key=lambda name: (_time(name), entries[name].written), reverse=True):

@@ -13,12 +13,12 @@ from typing import Any
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 EVERY = timedelta(seconds=1)
-"""The minimum interval between writes."""
+"""The minimum interval between two writes of an operation's progress file."""
 
 
 class ProgressFile:
-    """Publishes an operation's phase and each node's bytes. Methods are cheap and never raise, since the job
-    waits.
+    """Writes an operation's current phase, and how many bytes each node has processed, to a file. Methods are
+    cheap and never raise, since the job may be paused while they run.
 
     The first change is written immediately. A thread writes later ones, at most once per `every`, and always
     writes the newest eventually. The file is replaced whole but not synced: nobody needs it after a power

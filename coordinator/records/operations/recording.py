@@ -49,7 +49,9 @@ class Operation:
     unwritten: str = ""
     """Why the record of the outcome could not be written; empty when it was."""
     failure: BaseException | None = None
-    """An error that a node's part reported to the coordinator instead of raising it, for the audit trail."""
+    """An error that a participant reported to the coordinator instead of raising it, kept for the audit
+    trail.
+    """
     node: str = field(default_factory=host)
     """The node of a single-node operation."""
     _progress: ProgressFile = field(init=False)
@@ -195,7 +197,7 @@ def _recorded(
 
 
 def _exit_code(error: BaseException) -> int:
-    """Return the command's exit code."""
+    """Return the exit status with which a command ends after this exception."""
     if isinstance(error, CwError):
         return int(error.exit_code)
     return int(ExitCode.ABORTED if isinstance(error, KeyboardInterrupt) else ExitCode.INTERNAL)

@@ -12,16 +12,19 @@ from cw_snapshot.coordinator.state import StateDamagedError, read_json
 from cw_snapshot.snapshot.cost.predict import MeasuredRates
 
 ASSUMED_RATE_OF_CORE = 80 << 20
-"""Bytes per second that one core reads, hashes and compresses beside a busy job, if there is no history.
-Conservative: assumes tensors with few known or zero pages."""
+"""The bytes of memory per second that one core is assumed to read, hash and compress beside a busy job, until
+a take has been measured. Conservative: it assumes tensors, with few pages that are zero or already stored.
+"""
 _MAX_RECORDS = 200
-"""How many recent records to read, at 0.1 ms each."""
+"""How many records of recent takes are read to predict the next one. Each costs 0.1 ms."""
 _MEDIAN_TAKES = 5
-"""How many recent takes the median covers."""
+"""How many recent takes go into the median measurements from which the next take is predicted."""
 _LEAST_FOR_RATE = 64 << 20
 """The smallest take from which throughput is estimated, in bytes. Fixed costs dominate smaller ones."""
 _LEAST_FOR_FACTOR = 3
-"""How many measured pauses are needed to correct the prediction. A single one may have hit a busy moment."""
+"""How many of a job's pauses must have been measured before they are used to correct its predicted pause. A
+single one may have hit a busy moment.
+"""
 _LARGEST_FACTOR = 2.0
 
 
@@ -36,12 +39,14 @@ class PastTake:
     store_seconds: float
     """The seconds from the end of the pause to the commit."""
     pause_ratio: float | None
-    """The actual pause relative to the model's prediction, before any correction from history."""
+    """The take's actual pause divided by the pause that was predicted for it, before that prediction was
+    corrected by earlier takes. None if the two can't be compared.
+    """
     gpu_pace: float | None = None
     """The seconds per byte that copying GPU memory to the host and back took."""
     nccl_seconds: float | None = None
-    """NCCL's part of the pause: from blocking its calls to the GPU lock, plus from the release until it
-    reconnected.
+    """The seconds of the pause that NCCL needed: from blocking its calls until the GPUs were locked, plus
+    from their release until NCCL had reconnected.
     """
 
 
@@ -103,7 +108,8 @@ def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
 
 
 def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> MeasuredRates:
-    """Predict the throughput and pause factor of the next take of `job` into `repository`.
+    """Predict the throughput of the next take of `job` into `repository`, and the factor by which to correct
+    its estimated pause.
 
     :param takes: this node's earlier takes, newest first.
     """
