@@ -2,6 +2,5 @@
 
 `base/` has what commands share, `manual/` completion and man pages, `status_page/` the HTML page. `entry`,
 `shipped`, `user_service` and `policy_page` are programs that are started by their module path. Only the
-Python
-API imports this package, which is internal: the public API is what `cw_snapshot` itself exports.
+Python API imports this package, which is internal: the public API is what `cw_snapshot` itself exports.
 """

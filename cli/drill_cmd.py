@@ -18,7 +18,7 @@ _INSIDE = "CW_SNAPSHOT_DRILL"
 
 
 def parse_run_for(text: str) -> timedelta:
-    """Parse the value of --for."""
+    """Parse the value of --for: how long a drill lets the restored job run."""
     try:
         return parse_duration(text)
     except ValueError as error:

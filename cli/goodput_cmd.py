@@ -46,7 +46,10 @@ def goodput_command(
 def explain_goodput(
     context: CommandContext, file: Path | None, example: str | None, *, print_inputs: bool
 ) -> None:
-    """Compare the strategies for the inputs in `file` or `example`, or only print these inputs."""
+    """Print what failures would cost a fleet with each way of protecting its jobs (snapshots, migration,
+    their own checkpoints), for the inputs in `file` or the named `example`. With `print_inputs`, print only
+    those inputs.
+    """
     from cw_snapshot.coordinator.goodput.examples import EXAMPLES
     from cw_snapshot.coordinator.goodput.inputs import GoodputInputs, read_inputs
     from cw_snapshot.coordinator.goodput.models import best_strategies, compare_strategies

@@ -25,8 +25,9 @@ from cw_snapshot.errors import ExitCode, UsageError
 _PERIOD = 1.0
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
-"""The options that belong to only one use of the command. `--test` is the former spelling of
-`network test`."""
+"""The options that are valid in only one of the two forms, `links --test` and `links JOB`. `links --test` is
+the former spelling of `network test`.
+"""
 
 
 @command(
@@ -114,7 +115,9 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
 
 
 def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[str]]:
-    """Return the links of all ranks, and a message for each node or process that did not answer."""
+    """Return the statistics of the network connections of all ranks, and a message for each node or process
+    that did not answer.
+    """
     processes, silent = find_job(job, context.job_environment()).link_counters()
     silent += [process["silent"] for found in processes.values() for process in found if "silent" in process]
     uses = [

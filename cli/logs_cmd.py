@@ -96,7 +96,9 @@ def _print(
 
 
 def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
-    """Print the document block by block: a log may be larger than our memory."""
+    """Print a job's logs as the JSON document of `logs --json`, block by block: a log may be larger than our
+    memory.
+    """
     paths = {name: read(0, 0).path for name, read in reads.items()}  # an error now is the only document
     write, begun = sys.stdout.write, False
     write(f'{{"schema": "cw-snapshot/logs/1", "job": {json.dumps(job)}, ')

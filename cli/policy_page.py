@@ -44,7 +44,9 @@ _RESTART = 1.0
 _FRESH = 10.0
 """The minimum time for which a page is reused, in seconds."""
 _REST = 4
-"""A page is also reused for this multiple of the time that it took to render."""
+"""A rendered status page is reused for at least this multiple of the time that it took to render, which
+bounds the time spent on rendering.
+"""
 _LONGEST = 180.0
 """The timeout for rendering a page, in seconds. `report` gives up on the store and the nodes much sooner."""
 
@@ -160,7 +162,9 @@ class _PageCache:
         self._page: bytes | None = None
         self._until = 0.0
         self.policy = "default-src 'none'"
-        """The content security policy. It comes from the page: an upgrade changes its hashes while we run."""
+        """The value of the Content-Security-Policy header. It is taken from the rendered page, because an
+        upgrade of cw-snapshot changes the hashes of its script and style while this server runs.
+        """
 
     def get(self) -> bytes | None:
         """Return the gzipped page, or None if it can't be rendered."""
@@ -282,7 +286,9 @@ class _PageHttpHandler(_HttpHandler):
 
 
 def main(page: str, host: str, metrics: str = "-1") -> None:
-    """Serve on inherited sockets until stdin ends; -1 stands for none."""
+    """Serve the status page and the metrics over HTTP until stdin ends. `page` and `metrics` are the
+    descriptors of inherited listening sockets; -1 stands for none.
+    """
     forbid_core_dumps()
     os.nice(10)
     _PageHttpHandler.names = {"localhost", host.lower(), platform.node().lower()}

@@ -28,10 +28,11 @@ def _processes(view: JobView) -> str:
 
 
 def _state(context: CommandContext, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
-    """Return `running` if all trees run, `partial` if some do, `unknown` if a node does not answer.
+    """Return a cluster job's state: `running` if all trees run, `partial` if some do, `unknown` if a node
+    does not answer, and otherwise `ended` or `lost`.
 
     :param unknown: collects why nodes don't answer, so that each reason is printed once.
-    :param listed: the jobs that have not been seen to end.
+    :param listed: the ids of the jobs that the state directory still lists as running.
     """
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire

@@ -66,8 +66,8 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
 
 
 def _hide_net_key(tree: Mapping[str, Any]) -> None:
-    """Hide the net plugin's key in each process's environment, even with --secrets: nobody needs to read it,
-    and the job may still be running.
+    """Hide the secret key of our NCCL net plugin in each process's environment, even with --secrets: nobody
+    needs to read it, and the job may still be running.
     """
     for process in tree["processes"]:
         for index, variable in enumerate(process.get("environment", [])):

@@ -35,21 +35,25 @@ from cw_snapshot.coordinator.shares import connections, running_jobs
 from cw_snapshot.errors import CwError, ExitCode, LimitError, SystemFailedError, UsageError
 
 _BACKLOG = 1 << 20
-"""Bytes of output that a client has not fetched. Beyond it, a command that only reads waits."""
+"""How many bytes of a command's output may wait for the user's client to read them. Beyond that, a command
+that changes nothing is made to wait.
+"""
 _LARGEST_BACKLOG = 16 << 20
-"""A command that changes something never waits for its client. Beyond this many unread bytes, the client
-counts as gone.
+"""How many bytes of unread output make a user's client count as gone. This limit is for commands that change
+something, which are never made to wait for their client.
 """
 _PASSED = re.compile(
     r"CW_SNAPSHOT_(MAX_PAUSE|COMPRESSION|PASS_ENV)"
     r"|SLURM_(JOB_(ID|PARTITION|ACCOUNT|USER|END_TIME)|ARRAY_(JOB|TASK)_ID)"
 )
-"""The only variables of the user's environment that the command gets, besides `_STRICT`."""
+"""The pattern of the only variables that the command, run as root, gets from the user's environment.
+CW_SNAPSHOT_STRICT_START is handled separately.
+"""
 _STRICT = "CW_SNAPSHOT_STRICT_START"
 
 
 def offer(path: Path, settings: Settings, config: Path | None) -> None:
-    """Serve users on this socket until this process ends."""
+    """Start serving ordinary users' commands on this unix socket, until this process ends."""
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("SUDO_", "SLURM_"))
     }
@@ -79,7 +83,9 @@ def _receive(connection: socket.socket) -> UserRequest:
 
 
 def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settings) -> None:
-    """Check a request, and make this process ready to run it."""
+    """Check that an ordinary user may run the requested command and is within the limits. Then set up this
+    process's environment, cgroups and caller context to run it for that user.
+    """
     caller_confinement.refuse_non_local_user(peer)
     values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim_slot(user_limits.kind_of(request.words[0], values))

@@ -38,7 +38,9 @@ def parse_share(text: str, flag: str = "--sample", *, least: float = 1e-9) -> fl
 
 
 def random_seed() -> int:
-    """Return a random seed, so that nightly samples eventually cover everything."""
+    """Return a random seed for choosing the chunks that `--sample` reads, so that nightly runs eventually
+    cover all of them.
+    """
     return secrets.randbits(32)
 
 

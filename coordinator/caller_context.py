@@ -14,21 +14,25 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 SOCKET = "socket"
-"""The value of `via` for ordinary users, who reach the agent through its unix socket."""
+"""The value of the key `via` in a caller's identity that marks an ordinary user, who reaches the agent
+through its unix socket.
+"""
 
 identity: dict[str, Any] = {}
-"""The caller's uid and origin; empty if this process acts for itself. Set by `records.requester.act_for`."""
+"""Who this process acts for: the caller's `uid`, and `via`, the way in which the request came. Empty if this
+process acts for itself. Set by `records.requester.act_for`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CallerContext:
-    """The properties that a job inherits from the ordinary user who starts it, instead of from this
-    process.
+    """What a job inherits from the ordinary user who starts it through the agent, instead of from this root
+    process: working directory, environment, groups and so on.
     """
 
     pid: int
     folder: int
-    """Descriptor of the working directory."""
+    """An open descriptor of the calling user's working directory."""
     environment: Mapping[str, str]
     inherited: InheritedSettings
     gid: int

@@ -16,9 +16,9 @@ from cw_snapshot.storage.read.reader import TreeReader
 
 
 def open_tree(repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> TreeReader:
-    """Open a reader for a tree and validate its metadata.
+    """Open a reader for one tree of a snapshot, and validate the metadata in its manifest.
 
-    :param index: as for `TreeReader`.
+    :param index: says which pack holds each chunk; None to load it when it is first needed.
     :raises UnsupportedFormatError: a newer version of cw-snapshot wrote the tree.
     :raises IntegrityError: the manifest can't be trusted.
     """

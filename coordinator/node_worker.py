@@ -1,4 +1,6 @@
-"""Agents of 0.1.0 start their workers by this name, also after an upgrade beneath them."""
+"""The worker's entry point under its old module name. An agent of release 0.1.0 starts its workers by this
+name, even after the package was upgraded while it runs.
+"""
 
 import sys
 

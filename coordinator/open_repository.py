@@ -79,7 +79,9 @@ def repository_url(settings: Settings) -> str:
 
 
 def repository_name(settings: Settings) -> str | None:
-    """Return the repository's address without its options, as records store it."""
+    """Return the repository's path or URL without the URL's options, as the state directory's records store
+    it.
+    """
     return settings.repository.partition("?")[0] if settings.repository else None
 
 

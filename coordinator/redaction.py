@@ -79,7 +79,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
 )
 
 _USER_FLAGS = ("-u", "--user", "--proxy-user")
-"""Options of curl and others; the value is user:password."""
+"""The command-line options, of curl and others, whose value is user:password and must be hidden."""
 
 
 def is_secret_name(name: str) -> bool:
@@ -126,7 +126,7 @@ class Redactor:
         return [self._named(variable) for variable in variables]
 
     def _named(self, word: str) -> str:
-        """Redact NAME=value, where the value extends to the end of the word."""
+        """Redact one word of the form NAME=value. If the name looks secret, all after the `=` is hidden."""
         name, equals, value = word.partition("=")
         if equals and is_secret_name(name) and not re.search(r"\s", name):
             return f"{name}={self._hide('named value', value)}"

@@ -22,8 +22,8 @@ _NO_CORE = 1
 """
 _PR_SET_DUMPABLE = 4
 _STARTING = threading.Lock()
-"""Serialises job starts: limits belong to the whole process, and an agent starts jobs from several
-threads.
+"""The lock that serialises job starts, which change the resource limits for a moment: limits belong to the
+whole process, and an agent starts jobs from several threads.
 """
 
 
@@ -67,8 +67,8 @@ def callers_limits() -> Iterator[None]:
 
 
 def callers_core_limit() -> AbstractContextManager[None]:
-    """Restore the caller's core dump limit within this context, for child processes. We still dump
-    no core.
+    """Within this context, put back the core dump limit that this command was started with, so that child
+    processes inherit it. This process itself still dumps no core.
     """
     return _soft_limit(resource.RLIMIT_CORE, _callers_core)
 

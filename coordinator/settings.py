@@ -168,7 +168,7 @@ def parse_variables(given: Any) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All settings of cw-snapshot. docs/settings.md describes them for users."""
+    """All settings of cw-snapshot. docs/reference/settings.md describes them for users."""
 
     state_dir: Path = Path("/var/lib/cw-snapshot")
     """The folder for the records of jobs and operations, and for logs; mode 0700."""
@@ -181,11 +181,13 @@ class Settings:
     cluster: Path | None = None
     """The cluster file, which lists the nodes and names our TLS certificate."""
     max_pause: timedelta | None = None
-    """A take aborts if its predicted or actual pause is longer; the job continues. With None, the coordinator
-    sets a limit for each operation that grows with the job's number of sockets.
+    """The longest pause allowed. A take aborts if its predicted or actual pause is longer; the job continues.
+    With None, the coordinator sets a limit for each operation that grows with the job's number of sockets.
     """
     carry_size: int = 32 << 20
-    """How many bytes a take copies during the pause from the files above 1 MiB that a tree writes."""
+    """How many bytes of a tree's large files (above 1 MiB, and written by the tree) a take may copy into the
+    snapshot during the pause.
+    """
     nccl_timeout: timedelta = timedelta(seconds=60)
     """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
     recreating them.
@@ -197,21 +199,25 @@ class Settings:
     compression: Compression = Compression.AUTO
     """How much CPU time a take spends on compression."""
     library_copies: int = BUDGET
-    """How many bytes of mapped shared libraries a snapshot stores for each node."""
+    """The limit, in bytes for each node, on the copies of the job's shared libraries that a
+    snapshot stores.
+    """
     cache_size: int = 0
     """How many bytes of the newest snapshots an agent may cache; 0 turns the cache off."""
     cache_dir: Path | None = None
     """The folder of the agent's cache; None for the state directory."""
     trust: bool = False
-    """A restore grants whatever uids, capabilities and modes a snapshot asks for."""
+    """Whether a restore grants whatever uids, capabilities and file modes a snapshot asks for."""
     trusted_owners: tuple[str, ...] = ()
-    """Owners whose containers are taken and restored although they could become root on this node."""
+    """The owners whose containers may be taken and restored even if they are so privileged that their
+    processes could become root on this node.
+    """
     strict_start: bool = False
     """Refuse a start or restore that has preflight findings, instead of printing warnings."""
     keep_operations: int = 1000
     """How many of the newest operation records to keep."""
     keep_operations_for: timedelta = timedelta(days=180)
-    """Older records of operations are deleted."""
+    """The age after which the record of an operation is deleted from the state directory."""
     keep_ended_jobs_for: timedelta | None = None
     """An agent or policy runner removes jobs that ended longer ago than this, with their logs; None for
     never.
@@ -219,11 +225,13 @@ class Settings:
     criu_log_level: int = LOG_LEVEL
     """criu's log level, 0 to 4. Level 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
-    """Names or patterns of variables that jobs inherit although they may hold the store's credentials."""
+    """Names or patterns of environment variables that jobs inherit although they may hold the store's
+    credentials.
+    """
     socket: Path = USER_SOCKET
-    """Where the commands of ordinary users find the agent."""
+    """The path of the unix socket through which the commands of ordinary users reach the agent."""
     user_nodes: bool = False
-    """Ordinary users may restore their jobs on any nodes of the cluster, bypassing the scheduler."""
+    """Whether ordinary users may restore their jobs on any nodes of the cluster, bypassing the scheduler."""
     user_jobs: int = 1000
     """How many jobs an ordinary user may have running on this node."""
     user_requests: int = 1200
@@ -249,7 +257,9 @@ class Settings:
         return container is not None and container.owner in self.trusted_owners
 
     def to_json(self) -> dict[str, Any]:
-        """Return the settings as stored in records. The repository's URL may hold a password."""
+        """Return the main settings as JSON, for the state directory's records. The repository's URL is not
+        redacted, and may hold a password.
+        """
         return {
             "state_dir": str(self.state_dir),
             "repository": self.repository,
@@ -342,7 +352,8 @@ def load_settings(
 
 
 def with_container_strictness(settings: Settings, environment: Mapping[str, str]) -> Settings:
-    """Return the settings with `strict_start` turned on if a container's environment asks for that.
+    """Return the settings with `strict_start` (refuse to start a job that has preflight findings) turned on
+    if a container's environment asks for that.
 
     A container can't turn it off.
     """

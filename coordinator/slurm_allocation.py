@@ -19,7 +19,9 @@ _LABELS = {
     "slurm.account": "SLURM_JOB_ACCOUNT",
     "slurm.user": "SLURM_JOB_USER",
 }
-"""Labels that a job in an allocation gets automatically, besides its number."""
+"""The labels that a job started in a Slurm allocation gets besides the Slurm job id, each with the
+environment variable that gives its value.
+"""
 LONGEST_VALUE = 256
 """The maximum length of a partition's, account's or user's name."""
 _NAME, _NUMBER = f".{{1,{LONGEST_VALUE}}}", "[0-9]{1,10}"
@@ -34,8 +36,8 @@ anything.
 """
 _ANSWER_SECONDS = 10.0
 _REQUERY_FRACTION = 0.1
-"""Query an allocation again after this fraction of its remaining time. Its limit may change, but the
-controller of thousands of nodes must not be polled constantly.
+"""The fraction of an allocation's remaining time after which Slurm is asked for its end time again. The time
+limit may change, but the controller of thousands of nodes must not be polled constantly.
 """
 _SOONEST, _LATEST = 60.0, 3600.0
 
@@ -55,7 +57,8 @@ def malformed_variables(environment: Mapping[str, str]) -> list[str]:
 
 
 def plausible_end(end: object) -> float | None:
-    """Return a record's allocation end time, or None if Slurm could not have reported that value.
+    """Return the end time of a Slurm allocation that was read from a job's record, or None if it is no
+    plausible Unix time.
 
     Earlier releases stored the value unchecked.
     """
@@ -169,12 +172,12 @@ class AllocationEndTimes:
         self._ask = ask
         self._clock = clock
         self._known: dict[str, tuple[float, float | None]] = {}
-        """By Slurm job id: when to ask again, and Slurm's last answer. End times from job records are never
-        cached, because any job can claim any Slurm job id.
+        """For each Slurm job id: when to ask Slurm again, and the end time that it last gave. End times from
+        our own job records are never cached, because any job can claim any Slurm job id.
         """
         self._minute = self._waited = 0.0
-        """When the current minute began, and how long squeue has blocked us during it. That wait is capped,
-        so that the number of jobs does not multiply the delay of a poll.
+        """The start of the current one-minute window, in which the time spent waiting for squeue is summed.
+        That sum is capped, so that many jobs do not multiply the delay of the caller's polling loop.
         """
 
     def end_time(self, labels: Mapping[str, str], recorded_end: float | None) -> float | None:

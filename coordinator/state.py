@@ -129,7 +129,8 @@ def read_json(path: Path) -> Any:
 
 
 def read_record(path: Path, form: type[T]) -> T | None:
-    """Load a document into its dataclass; None if there is none. Ignores extra fields from other versions.
+    """Load a JSON file into a dataclass; None if the file does not exist. Extra fields, which other versions
+    of cw-snapshot may write, are ignored.
 
     :raises StateDamagedError: a field is missing.
     """
@@ -143,9 +144,10 @@ def read_record(path: Path, form: type[T]) -> T | None:
 
 
 def read_typed(path: Path, form: type[T]) -> T | None:
-    """Load a record as :func:`read_record` does, and also check the types of its fields.
+    """Load a JSON file into a dataclass, and check the types of its fields; None if the file does not exist.
 
-    Use it for records that are listed together: a wrong type must fail that one record, not the list's user.
+    Use it for records that are listed together: a wrong type must fail the loading of that one record, not
+    the code that later goes through the list.
     """
     record = read_record(path, form)
     for part in fields(form) if record else ():

@@ -83,9 +83,10 @@ def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
 
 
 def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
-    """Yield the folders below `names` that other users can access, each before its entries are read.
+    """Yield the folders that other users can access, among the entries `names` of `folder` and below them.
+    Each is yielded before it is listed, so that the caller can restrict it first.
 
-    :raises UntrustedPathError: an entry is another user's.
+    :raises UntrustedPathError: a file or folder there belongs to another user.
     """
     for name in sorted(names):
         path = folder / name

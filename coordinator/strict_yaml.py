@@ -21,7 +21,9 @@ KeyPath = Sequence[int | str]
 MAX_VALUES = 100_000
 _TOO_MANY = f"has more than {MAX_VALUES:,} values with its aliases, the limit on values in a YAML file"
 _CHARACTERS_OF_A_VALUE = 64
-"""A scalar counts as one more value toward `MAX_VALUES` for each run of this many characters."""
+"""How many characters of a scalar count as one more value toward the limit on a document's number of values,
+so that long strings count as large.
+"""
 _KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
@@ -36,7 +38,9 @@ class _StrictLoader(yaml.SafeLoader):
         super().__init__(text)
         self._values = self._depth = self._reached = 0
         self._sizes: dict[int, tuple[int, int]] = {}
-        """The number of values and the depth of each complete node, by its `id()`."""
+        """For each fully parsed YAML node, by its `id()`: how many values it expands to, and how deeply they
+        nest.
+        """
 
     def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         event: yaml.Event = self.peek_event()  # type: ignore[no-untyped-call]
@@ -75,13 +79,14 @@ class YamlError(ValueError):
     def __init__(self, mistakes: Sequence[tuple[int | None, KeyPath, str]]) -> None:
         super().__init__("; ".join(what for _, _, what in mistakes))
         self.mistakes = mistakes
-        """The line (from 1), path and description of each error."""
+        """For each error: its line (from 1), the keys and list indexes that lead to it, and a description."""
 
 
 def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
     """Parse YAML. Return the root node, which has the line numbers, and the document's value.
 
-    :raises YamlError: lists all errors, or only the first.
+    :raises YamlError: the text is invalid or too large. Duplicate keys are listed together; of other errors,
+        only the first.
     """
     try:
         loader = _StrictLoader(text)

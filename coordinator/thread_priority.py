@@ -23,7 +23,9 @@ _POLL_SECONDS = 5.0
 _MIN_SHARE = 0.05
 
 _yielding: set[int] = set()
-"""The kernel ids of the monitored threads."""
+"""The kernel's ids of our threads that run at background priority, and are watched in case they get no CPU
+time.
+"""
 _lock = threading.Lock()
 _job_waits = threading.Event()
 
@@ -50,9 +52,9 @@ def yield_to_job() -> None:
 
 @contextmanager
 def normal_priority() -> Iterator[None]:
-    """Run the background threads at normal priority within this context.
+    """Run our background threads, which read and compress pages, at normal priority within this context.
 
-    Use it while the job is stopped until they finish: yielding would only give the CPUs to other jobs.
+    Use it when the job stays stopped until they finish: low priority would only give the CPUs to other jobs.
     """
     with _lock:
         _job_waits.set()

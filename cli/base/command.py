@@ -106,14 +106,16 @@ class CommandContext:
         return Cluster.load(self.settings.cluster)
 
     def job_environment(self) -> JobEnvironment:
-        """Return what the functions of coordinator/jobs/lookup.py need to make a job's handle."""
+        """Return the job records, settings, cluster file loader and log function that
+        coordinator/jobs/lookup.py needs to find and control a job.
+        """
         from cw_snapshot.coordinator.jobs.handle import JobEnvironment
 
         return JobEnvironment(self.store(), self.settings, self.cluster, note)
 
     def emit(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
-        """Print a result that the exit status also conveys, as JSON of the schema `name` or by calling
-        `text`.
+        """Print a command's result: with --json, `document` under the schema `name`; otherwise by calling
+        `text`. The command does not fail if this output is lost, because its exit status says the same.
         """
         self.mark_output_optional()
         self.answer(name, document, text)
@@ -162,7 +164,9 @@ class CliCommand(click.Command):
 
     exit_codes: Sequence[ExitCode] = ()
     hidden_codes: Sequence[ExitCode] = ()
-    """Exit codes that only a hidden, former spelling returns. The help leaves them out."""
+    """Exit codes that the command returns only when it is used with a deprecated, hidden option. The help
+    leaves them out.
+    """
     meanings: Mapping[ExitCode, str] = EXIT_MEANING
 
     def option_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:

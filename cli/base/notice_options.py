@@ -32,7 +32,7 @@ def notice_options(what: str) -> Callable[[Callable[..., Any]], Callable[..., An
 
 
 def notice_of(name: str | None, grace: str | None) -> PreemptionNotice | None:
-    """Build the notice from the options and start listening for the signal."""
+    """Build a `PreemptionNotice` from --on-signal and --notice-period, and start listening for its signal."""
     if name is None:
         if grace is not None:
             raise UsageError(what="--notice-period needs --on-signal")

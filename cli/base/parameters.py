@@ -23,7 +23,9 @@ class RenamedOption(click.Option):
 
 
 class UsuallyRequired(click.Argument):
-    """An argument that the help shows as required. Only a hidden, former spelling may leave it out."""
+    """An argument that the help shows as required, although a deprecated, hidden form of the command may
+    leave it out.
+    """
 
     def get_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [self.human_readable_name]

@@ -1,4 +1,5 @@
-"""A command's result on the users' socket, between an agent and a client of different releases.
+"""Pickling a command's result for the socket between the agent and an ordinary user's client, which may be of
+different cw-snapshot releases.
 
 Releases before 0.2.0 send and expect one pickle, which names modules and classes as they had them. So the
 agent sends two: first one that names only what every release has, then the exact one. An old client stops
@@ -22,7 +23,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 _NEWER_FIELDS = {"TakeReport": "retries", "RestoreReport": "start_findings"}
-"""The reports, and the field of each for which an old client's class has no slot."""
+"""For each result class, by name: the field that is left out of the pickle for old clients, whose version of
+the class lacks it.
+"""
 _MOVED = {
     "TreeReport": ("coordinator.node.operations.take_report", "TreeTakeReport"),
     "Collapsing": ("coordinator.node.operations.take_report", "CollapseReport"),
@@ -33,7 +36,9 @@ _MOVED = {
     "PluginStats": ("snapshot.memory.shadows.journal", "PluginStats"),
     "WriteStats": ("storage.write.writer", "WriteStats"),
 }
-"""Where the parts of an old agent's `TakeReport` are now, by their old class names."""
+"""The present module and name of each class that an older agent's pickled `TakeReport` refers to, by its old
+class name.
+"""
 
 
 def dumps(result: object) -> bytes:
@@ -60,7 +65,9 @@ def loads(data: bytes, status: int) -> object:
 
 
 class _PortablePickler(pickle.Pickler):
-    """Names only classes that every release has at the same place."""
+    """A pickler whose output any release of cw-snapshot can load: it refers only to classes that all releases
+    have in the same module.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, CwError) and type(obj) is not SnapshotNotFoundError:
@@ -79,7 +86,7 @@ class _PortablePickler(pickle.Pickler):
 
 
 class _PortableUnpickler(pickle.Unpickler):
-    """Finds the classes that an old agent names."""
+    """An unpickler that maps the class names in a pickle from an older agent to today's classes."""
 
     def find_class(self, module: str, name: str) -> Any:
         try:

@@ -55,7 +55,7 @@ class CommandOutput:
     reports: bool = False
     """True if the output only confirms the exit status; False if it is the command's whole purpose."""
     as_json: bool | None = None
-    """Whether the command was asked for JSON; None: it could not be parsed."""
+    """Whether the command was given --json; None if its command line could not be parsed."""
     result: object = None
     """The command's result or its error, for the Python API."""
     wanted: bool = False

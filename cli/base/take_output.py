@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.cost.predict import PauseParts, Prediction, TreeSize
 
 _LEAST_SHOWN = 50e-6
-"""Parts of the pause shorter than this many seconds get no line."""
+"""The shortest step of a take's pause, in seconds, that gets a line of its own in the printed breakdown."""
 
 
 def seconds_text(seconds: float) -> str:

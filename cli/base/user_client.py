@@ -29,7 +29,9 @@ PACKET = 1 << 15
 REQUEST, GO, INTERRUPT = b"q", b"g", b"i"
 STDOUT, STDERR, RESULT, STATUS = b"1", b"2", b"r", b"x"
 CHANGING = ("run", "take", "restore", "stop", "rm", "rm-job")
-"""The commands that change something. Their output only confirms their exit status."""
+"""The names of the commands that change a job or a snapshot, as opposed to only reading. Losing their output
+is no failure, since their exit status says the same.
+"""
 
 
 class NoAgentError(CwError):

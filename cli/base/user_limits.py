@@ -14,12 +14,16 @@ from cw_snapshot.errors import CwError
 
 LARGEST_REQUEST = 1 << 20
 UNREAD_SECONDS = 600.0
-"""How long a client may fetch none of its output: long enough for a pager."""
+"""For how many seconds a user's client may leave a command's output unread before the agent gives up on it:
+long enough for a pager.
+"""
 WAITING = SlotLimit(
     "waiting commands of a user", 64, 256, "end a `wait`, `run --wait` or `logs -f`; their jobs run on."
 )
 COMMANDS, ALL_COMMANDS = 16, 128
-"""How many commands of each other kind may run at once: for one user, and for all users."""
+"""How many commands of one kind (`take`, `stop`, `status` or other) the agent runs at once: for one user, and
+for all users. Commands that only wait have a limit of their own.
+"""
 _KINDS = {"take": "`take`", "stop": "`stop`", "status": "`status` and `ps`", "other": "other"}
 
 
@@ -33,7 +37,8 @@ def limits(settings: Settings) -> SocketLimits:
 
 
 def kind_of(command: str, values: Mapping[str, Any]) -> str:
-    """Return the kind of a command. Each kind has its own limit on concurrent commands.
+    """Return the kind of a user's command: `waiting`, `take`, `stop`, `status` or `other`. Each kind has its
+    own limit on concurrent commands.
 
     :param values: its options, by the names of their parameters.
     """
@@ -43,8 +48,8 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
 
 
 def refusal(error: CwError) -> list[bytes]:
-    """Return the packets that refuse a request without reading it. The client prints the result packet if it
-    was given --json.
+    """Return the packets with which the agent refuses a user's request without reading it: the error as an
+    object, its text for stderr, and the exit status. The client prints the first if it was given --json.
     """
     return [
         packets.RESULT + result_pickles.dumps(error),

@@ -67,11 +67,11 @@ class UserRequest:
 
 
 def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, nodes: bool) -> Mapping[str, Any]:
-    """Check a command line with the parser that will read it, but before any value is converted.
-    Returns the values of its options.
+    """Check that an ordinary user may run this command line, and return the values of its options. It uses
+    the command's own parser, but converts no value.
 
     :param names: what the user's job ids and snapshot names may begin with, before a dot.
-    :param nodes: the setting `user_nodes`.
+    :param nodes: whether users may choose nodes of the cluster (the setting `user_nodes`).
     :raises CwError: it is not allowed.
     """
     name = words[0]

@@ -12,8 +12,8 @@ from cw_snapshot.snapshot.native import native_dir
 
 
 def version_lines() -> Iterator[str]:
-    """Yield the lines of `--version`. Scripts parse the first. A missing part is reported, and is
-    no error.
+    """Yield the lines of `--version`; scripts parse the first. If criu or our compiled code is missing, its
+    line says so, and that is no error.
     """
     ours = version("cw-snapshot")
     yield f"cw-snapshot, version {ours}"

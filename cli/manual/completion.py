@@ -24,7 +24,9 @@ _KINDS = {
     **dict.fromkeys(("snapshot", "snapshots", "first", "second"), NameKind.SNAPSHOT),
     **dict.fromkeys(("node", "nodes", "sources", "destinations", "spares", "assume_dead"), NameKind.NODE),
 }
-"""The kind of name that completes a parameter, by the parameter's name."""
+"""Which names shell completion offers (jobs, operations, snapshots or nodes) for each option or argument, by
+its parameter name.
+"""
 
 
 @dataclass(slots=True)

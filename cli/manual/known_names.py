@@ -24,8 +24,8 @@ _TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200
 """How many of the newest operation records are read."""
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
-"""The names that are safe to offer. Others may write to a repository, and bash puts a candidate on root's
-command line unquoted.
+"""The pattern of the names that are safe to offer for completion. Other users may have written names into a
+repository, and bash puts a candidate on root's command line unquoted.
 """
 
 
@@ -37,7 +37,8 @@ class NameKind(Flag):
 
 
 def known_names(kind: NameKind, given: Mapping[str, str], patience: timedelta = _TIMEOUT) -> list[str]:
-    """Return the names of this kind that are found within `patience`, since a mount may hang. Never raises.
+    """Return the names of jobs, snapshots, operations or nodes, as `kind` says, for shell completion. The
+    search ends after `patience`, since a mount may hang. Never raises.
 
     :param given: the options on the command line, by the name of the parameter.
     """

@@ -22,8 +22,8 @@ _FILES = (
 
 
 def pages(ctx: click.Context, summary: str, version: str) -> Iterator[tuple[str, str]]:
-    """Yield the file name and roff source of the page of the context's command, and of every command below
-    it.
+    """Yield the file name and roff source of a man page for the command of this click context, and for each
+    of its subcommands.
     """
     yield f"{_name(ctx)}.1", "\n".join(_page(ctx, summary, version)) + "\n"
     for child, about in subcommands(ctx):

@@ -74,7 +74,9 @@ def _commands_page(main: CommandGroup, root: click.Context) -> Iterator[str]:
 
 
 def _command(ctx: click.Context, settings: dict[str, str]) -> Iterator[str]:
-    """Yield the sections of a command and of those below it, and add their shared options to `settings`."""
+    """Yield the Markdown sections of the reference page for a command and its subcommands. Their options that
+    override settings are collected in `settings` instead.
+    """
     command = ctx.command
     yield f"### {ctx.command_path.partition(' ')[2]}"
     yield f"    {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"

@@ -22,7 +22,7 @@ _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 _LONGEST = 1500
 """Commands and messages are truncated to this many characters."""
 _PROBLEMS = 3
-"""How many problems show without a click."""
+"""How many problems the status page lists directly; the reader must click to see the rest."""
 
 
 def render(found: StatusOverview) -> bytes:

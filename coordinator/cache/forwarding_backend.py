@@ -1,4 +1,4 @@
-"""The base class of the backends that wrap the store's backend with a cache."""
+"""The base class of the storage backends that put the nodes' caches in front of the store."""
 
 from __future__ import annotations
 

@@ -28,8 +28,10 @@ if TYPE_CHECKING:
 
 PIN = "pin.json"
 DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
-"""Flag files beside a pin. `durable`: the snapshot was committed. `superseded`: a newer one was. `idle`: the
-job has left this node. `partner`: the job did not run here, and this node only holds a second copy."""
+"""The names of the flag files in a cached snapshot's folder. `durable`: the snapshot was committed.
+`superseded`: a newer one was. `idle`: the job has left this node. `partner`: the job did not run here, and
+this node only holds a second copy.
+"""
 _OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|manifests)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
@@ -51,7 +53,8 @@ def _file_name(name: str, form: re.Pattern[str]) -> str:
 
 
 class NodeCache:
-    """The cache of one node. Methods that write raise OSError or CwError.
+    """One node's cache of recent snapshots, with a folder for each take. Methods that write raise OSError or
+    CwError.
 
     :param limit: the cache's maximum size in bytes.
     """
@@ -70,7 +73,9 @@ class NodeCache:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the cache's lock, which is needed to add, pin or remove an entry, and to reserve space."""
+        """Hold the cache's lock, which is needed to add a take's folder, mark it complete or remove it, and
+        to reserve space.
+        """
         refuse_foreign_links(self.folder)
         if who := other_writers(make_private_dir(self.folder).lstat()):
             raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
@@ -85,9 +90,9 @@ class NodeCache:
         return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
 
     def open(self, job: str, name: str) -> BufferedReader:
-        """Open an object from any cache entry of a job.
+        """Open a cached repository object, such as a pack, from whichever of a job's cached takes has it.
 
-        :raises FileNotFoundError: no entry has the object.
+        :raises FileNotFoundError: none has the object.
         """
         for entry in self.entries(job):
             with suppress(FileNotFoundError):
@@ -99,9 +104,10 @@ class NodeCache:
         return sum({s.st_ino: s.st_size for entry in self.entries() for _, s in entry.files()}.values())
 
     def make_room(self, size: int) -> None:
-        """Evict entries until `size` more bytes fit. The caller holds the cache's lock.
+        """Evict cached takes until `size` more bytes fit. The caller holds the cache's lock.
 
-        Unpinned entries go first, then superseded and idle ones. Other entries are never evicted.
+        Those that were never marked complete go first, then those that a newer durable snapshot has replaced
+        or whose job has left this node. Others are never evicted.
         """
         spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
         spare.sort(key=lambda entry: (entry.pinned, entry.name))
@@ -135,7 +141,7 @@ class CacheEntry:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Create the entry if necessary, and protect it from removal within this context."""
+        """Create this take's cache folder if necessary, and protect it from removal within this context."""
         with ExitStack() as held:
             with self._cache.locked():
                 make_private_dir(self.folder.parent)
@@ -144,13 +150,17 @@ class CacheEntry:
 
     @property
     def busy(self) -> bool:
-        """Return whether some process is within :meth:`in_use`. The caller holds the cache's lock."""
+        """Return whether some process is using this take's cache folder, within :meth:`in_use`. The caller
+        holds the cache's lock.
+        """
         with suppress(BlockingIOError), flocked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
             return False
         return True
 
     def put(self, name: str, data: Bytes) -> None:
-        """Add an object to the entry. Call it within :meth:`in_use`."""
+        """Add a repository object, such as a pack, to this take's cache folder. Call it within
+        :meth:`in_use`.
+        """
         target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
         try:
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -164,7 +174,9 @@ class CacheEntry:
             partial.unlink(missing_ok=True)
 
     def link_existing(self, name: str, size: int) -> bool:
-        """Hard-link an object from another entry of the same job. Return whether this entry has it now."""
+        """Hard-link a repository object into this take's cache folder from that of another take of the same
+        job. Return whether this folder has it now.
+        """
         for entry in [self, *self._cache.entries(self.job)]:
             with suppress(FileNotFoundError, FileExistsError):
                 if entry.path(name).stat().st_size == size:
@@ -178,13 +190,17 @@ class CacheEntry:
         return (self.folder / PIN).exists()
 
     def pin(self, document: dict[str, Any]) -> None:
-        """Write the entry's pin file. Call it within :meth:`in_use`."""
+        """Write the pin file, which describes the cached snapshot, marks it complete on this node and
+        protects it from eviction. Call it within :meth:`in_use`.
+        """
         with self._cache.locked():
             self._cache.make_room(len(json.dumps(document, indent=1)) + 1)
             write_json(self.folder / PIN, document, durable=False)
 
     def read_pin(self) -> Any:
-        """Return the content of the pin file: None if there is no pin, {} if it is not valid JSON."""
+        """Return the content of the pin file, which describes a completely cached snapshot: None if there is
+        no such file, {} if it is not valid JSON.
+        """
         try:
             return json.loads((self.folder / PIN).read_bytes())
         except FileNotFoundError:
@@ -200,7 +216,9 @@ class CacheEntry:
         (self.folder / flag).touch(0o600)
 
     def remove(self) -> None:
-        """Delete the entry, or only its pin if it is in use. The caller holds the cache's lock."""
+        """Delete this take's cache folder. If a process is using it, delete only the pin file that marks it
+        complete. The caller holds the cache's lock.
+        """
         (self.folder / PIN).unlink(missing_ok=True)
         if not self.busy:
             shutil.rmtree(self.folder)

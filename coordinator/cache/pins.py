@@ -20,16 +20,20 @@ SCHEMA = "cw-snapshot/cache-pin/1"
 
 @dataclass(frozen=True, slots=True)
 class CachePin:
-    """The description of one cached snapshot. A cache entry that has a pin is complete on its node."""
+    """The content of a pin file, which describes one cached snapshot. A take's cache folder that has this
+    file is complete on its node.
+    """
 
     job: str
     snapshot: str
     repository: str
-    """The repository's address, without options."""
+    """The path or URL of the snapshot's repository, without the URL's options."""
     objects: dict[str, int]
     """The size in bytes of each pack, index and manifest of the snapshot, whichever node caches it."""
     small: dict[str, str] = field(repr=False)
-    """The repository's config and keys and the snapshot's pending commit, by object name, in base64."""
+    """The small objects needed to open the snapshot without the store, by name, in base64: the repository's
+    config and keys, and the commit that the take is going to write.
+    """
 
     @property
     def ref(self) -> SnapshotRef:
@@ -48,7 +52,9 @@ class CachePin:
 
     @classmethod
     def from_json(cls, document: Any) -> CachePin | None:
-        """Parse a pin file. Return None if it is damaged or has another schema version."""
+        """Parse the JSON file that describes a cached snapshot. Return None if it is damaged or has another
+        schema version.
+        """
         try:
             intact = (document["schema"], document["checksum"]) == (SCHEMA, _checksum(document["pin"]))
             return cls(**document["pin"]) if intact else None
@@ -69,10 +75,10 @@ def config_and_keys(store: Backend) -> dict[str, str]:
 def choose_replica_nodes(
     nodes: Sequence[str], having: Collection[str], needs: Mapping[str, int]
 ) -> list[str]:
-    """Choose the two nodes that cache an object.
+    """Choose the two nodes that cache a repository object, such as a pack.
 
-    Nodes that already have it come first, then those that need most of it, then the next in the ring, which
-    spreads the copies evenly.
+    Nodes that already have it come first, then those whose trees need most of its chunks. In a tie, the
+    second copy goes to the node that follows the first in `nodes`, which spreads the copies evenly.
     """
 
     def merit(node: str) -> tuple[bool, int]:

@@ -20,7 +20,7 @@ from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.pages import Bytes
 
 _STORE = ""
-"""Stands for the store in a list of node names."""
+"""The name that stands for the store in a list of the nodes from which an object can be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,13 @@ class CacheLocations:
     objects: dict[str, tuple[int, list[str]]]
     """By object name: its size in bytes, and the nodes that cache it."""
     small: dict[str, str] = field(default_factory=dict, repr=False)
-    """The repository's config, keys and commits themselves, by object name, in base64."""
+    """The content of the repository's config, keys and commits, by object name, in base64. They are small
+    enough to be passed along instead of fetched.
+    """
     whole: bool = False
-    """Whether these are all the objects that the reader needs, so that listings need not ask the store."""
+    """Whether these locations cover every object that a restore needs, so that listing objects need not ask
+    the store.
+    """
 
 
 class NearestFirstBackend(ForwardingBackend):

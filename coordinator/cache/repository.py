@@ -1,4 +1,6 @@
-"""The repository of a recovery, which can tell nodes where a snapshot is cached."""
+"""The repository that a recovery restores from: it can also tell each node which caches hold a snapshot's
+objects.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,8 @@ class CachedRepository(Repository):
         return self._whole.get(snapshot, self._others)
 
     def use_store_index(self, snapshot: str) -> bool:
-        """Look up a durable snapshot's chunks in the store's index from now on. Return whether that is a
-        change.
+        """From now on, find a durable snapshot's chunks through the store's chunk index instead of the one in
+        the nodes' caches. Return False if that was so already.
 
         The cached index has no copy in the store, and may name packs that a prune has replaced.
         """

@@ -35,8 +35,8 @@ _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
 CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
-"""Timeout for asking about a migration. It is short, because a paused job may be waiting for the other nodes'
-answers.
+"""The timeout for asking an agent whether a migration was committed. It is short, because a paused job may be
+waiting for the other nodes' answers.
 """
 _WITNESSES = 5
 _channels = count()
@@ -167,9 +167,10 @@ class AgentClient:
         self.channel = wait_for(_channel(address, credentials, options))
 
     def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT) -> wire.NodeFacts:
-        """Ask for the node's version, interfaces and running jobs.
+        """Ask for the node's cw-snapshot version, network interfaces and running jobs.
 
-        :param job: the node reports whether this job runs there, and its newest epoch.
+        :param job: the node also reports whether this job runs there, and the sequence number (epoch) of its
+            newest operation.
         """
         facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
         return facts
@@ -192,7 +193,7 @@ class AgentClient:
         return LogBlock(found.data, found.offset, found.ended, found.path)
 
     def links(self, job: str, tree: int) -> list[dict[str, Any]]:
-        """Ask for the net plugin's statistics of each process of a tree
+        """Ask for the traffic statistics that our NCCL net plugin keeps in each process of a tree
         (coordinator/node/monitoring/nic_usage.py).
         """
         found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL_TIMEOUT)
@@ -228,8 +229,8 @@ class AgentClient:
     def ask(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
     ) -> AnswerT:
-        """Ask a question on one of the topics in coordinator/protocol/messages/topics.py, and return the
-        answer.
+        """Send the agent a typed question, and return its answer. `topic` is the kind of question, one of
+        those in coordinator/protocol/messages/topics.py.
         """
         reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
         answer: AnswerT = json.loads(reply.json)
@@ -264,15 +265,17 @@ class AgentClient:
 
 
 def _failure_reason(details: str) -> str:
-    """Return gRPC's reason for an unanswered call, without its addresses and layers."""
+    """Return the short reason why a gRPC call got no answer, without the addresses and nested prefixes that
+    gRPC puts around it.
+    """
     return details.rpartition("remote host: ")[2] or "no reason is given"
 
 
 async def _channel(
     address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
 ) -> grpc.aio.Channel:
-    """Open a channel. This is a coroutine because a channel belongs to the event loop on which it
-    was made.
+    """Open a gRPC channel to an agent. This is a coroutine because a channel belongs to the event loop on
+    which it was made.
     """
     # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
     # variable once, at its first channel. Jobs must not inherit it.
@@ -297,10 +300,10 @@ _T = TypeVar("_T")
 
 
 def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
-    """Run calls with bounded concurrency, and return an answer or an error for each.
+    """Run calls to agents in parallel, a limited number at a time, and return an answer or an error for each.
 
-    :param only_reads: the calls change nothing, so after a signal we need not wait for them, nor for a dead
-        node.
+    :param only_reads: the calls change nothing, so if a signal interrupts us we need not wait for them to
+        end, which takes long with a dead node.
     """
 
     def one(question: Callable[[], _T]) -> _T | CwError:
@@ -323,7 +326,9 @@ def ask_each(
     *,
     only_reads: bool = False,
 ) -> dict[_K, AnswerT | CwError]:
-    """Ask each agent its own question on one topic, as :func:`ask_all` does."""
+    """Send each agent its own question of the kind `topic`, in parallel, and return an answer or an error for
+    each.
+    """
     calls = {
         key: partial(client.ask, topic, question, limit) for key, (client, question) in questions.items()
     }

@@ -48,11 +48,11 @@ class PinnedSnapshot:
 
     pin: CachePin
     entry: str
-    """The name of the cache entry that holds it."""
+    """The name of the folder that holds this snapshot in the nodes' caches."""
     nodes: list[str] = field(default_factory=list)
     flags: set[str] = field(default_factory=set)
     busy: bool = False
-    """True while its take still runs."""
+    """True while the take that makes this snapshot still runs."""
 
 
 class CacheInventory:
@@ -64,11 +64,17 @@ class CacheInventory:
         """The size of each node's cache in bytes. Nodes without a cache are left out."""
         self.errors: dict[str, CwError] = {}
         self.pinned: dict[str, PinnedSnapshot] = {}
-        """The pinned snapshots, by the name of their cache entry."""
+        """The snapshots that at least one node's cache has marked complete (pinned), by the name of their
+        cache folder.
+        """
         self.unpinned: set[str] = set()
-        """The cache entries for which no node has a readable pin."""
+        """The takes' cache folders for which no node has a readable pin file, the file that marks a cached
+        snapshot complete.
+        """
         self.damaged: set[str] = set()
-        """Those of `unpinned` whose pin exists but can't be read."""
+        """The takes' cache folders whose pin file, which describes the cached snapshot, exists but can be
+        read on no node.
+        """
         self.having: dict[tuple[str, int], list[str]] = {}
         """The nodes that hold each object, by the object's name and size."""
         self._peers: dict[str, tuple[str, int, str]] = {}

@@ -43,9 +43,10 @@ def is_visible(commit: Commit) -> bool:
 
 
 def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Commit]) -> list[Commit]:
-    """Sort durable and cached snapshots together, oldest first.
+    """Sort durable snapshots and those that are only in the nodes' caches into one list, oldest first.
 
-    A take may not know of a cached snapshot, but a cached snapshot lists all that were durable before it.
+    Each commit lists the snapshots before it. A durable one may lack a cached one in that list, but a cached
+    one lists all that were durable before it, so any that it omits is newer.
     """
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
@@ -139,8 +140,8 @@ class CachedSnapshots:
             mark_bad(repository, ref)
 
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:
-        """Remove these snapshots from the caches. Copies that belong to other repositories have the same ids,
-        and are kept.
+        """Remove these snapshots of our repository from the nodes' caches. A cached snapshot of another
+        repository is kept even if it has the same id, as a copied snapshot does.
         """
 
         def meant(one: PinnedSnapshot) -> bool:

@@ -32,7 +32,9 @@ class MigrationUndecidedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class SettledMigration:
-    """The outcome of a migration, and the nodes that may not have applied it yet."""
+    """Whether an interrupted migration was committed or aborted, and the nodes that may not have acted on
+    that yet.
+    """
 
     verdict: MigrationOutcome
     waiting: list[str]
@@ -76,10 +78,11 @@ def settle(
 def _learn_outcome(
     migration: OpenMigration, clients: Mapping[str, AgentClient], assume_dead: Collection[str]
 ) -> str:
-    """Ask the nodes for the outcome. The deciding node aborts the migration if it has not committed it.
+    """Ask the nodes whether a migration was committed or aborted. The target node that records the commit
+    aborts the migration now if it has not committed it.
 
-    A node records an outcome before it acts on it. So if the deciding node is dead and no living node knows
-    one, no living tree has seen the destinations run, and the sources may resume.
+    A node records an outcome before it acts on it. So if that target is dead and no living node knows an
+    outcome, no living tree has seen the migrated trees run, and the originals may resume.
     """
     answers = ask_all(
         {
@@ -103,8 +106,8 @@ def _learn_outcome(
 
 
 def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> ClusterJob:
-    """Return the job's record with the nodes that it is on now. First settle a migration whose command has
-    died.
+    """Return the job's record with the nodes that it is on now. If a `migrate` command of the job has died,
+    first finish that migration as committed or aborted.
 
     :raises MigrationUndecidedError: no node that answers knows that migration's outcome.
     """

@@ -34,9 +34,11 @@ from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
 from cw_snapshot.snapshot.tuning import inherited
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-"""gloo, NCCL and TensorPipe select a network interface by these variables."""
+"""The environment variables by which gloo, NCCL and TensorPipe select a network interface."""
 _ALL_NICS = "^lo,mgmt,docker,virbr"
-"""The NICs that our net plugin may use. Without this it would use only NCCL's interface."""
+"""The default of CWSNAP_NET_IFNAME, which lets our NCCL net plugin use every NIC except those with these name
+prefixes. Without it, the plugin would use only the interface chosen for NCCL.
+"""
 _DEFAULT_PORT = 29400
 """The rendezvous port of a job on nodes: torchrun's default (torch/distributed/run.py). Jobs have their own
 pid namespaces but share the network.
@@ -148,7 +150,8 @@ def describe_nodes(
 def describe_nodes_patiently(
     job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
-    """Ask every node about a job, and ask slow agents that are up again, with the full timeout.
+    """Ask every node about a job. Agents that are up but did not answer in time are asked again, with the
+    full timeout.
 
     :return: the answers, and the nodes that were too slow even then.
     """
@@ -213,8 +216,8 @@ def is_stable(
 def note_if_ended(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> None:
-    """Take a job out of the index of running jobs if, by :func:`current_tree_states`, none of its
-    trees runs.
+    """Remove a job from the state directory's list of running jobs if the tree states that its nodes have
+    reported show that none of its trees runs.
     """
     down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
     if down and is_stable(jobs, job, trees, cluster):
@@ -317,9 +320,9 @@ def _migrated_away(
 
 
 def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:
-    """Return the interface of a node that a job uses, and its addresses, IPv4 first.
+    """Return the network interface that a job uses on a node, and its addresses, IPv4 first.
 
-    :param interface: None for the first that is not for management.
+    :param interface: its name; None for the first whose name does not begin with `mgmt`.
     """
     found = {i.name: list(i.addresses) for i in facts.interfaces}
     if interface is None:
@@ -338,10 +341,11 @@ def start(
     interface: str | None = None,
     assume_dead: Sequence[str] = (),
 ) -> ClusterJob:
-    """Start one tree on each node. When one can't be started, the others are ended.
+    """Start one tree of a job on each node. When one can't be started, the others are ended.
 
-    :param environment: the caller's.
-    :param interface: that the job uses on every node; None for the first that is not for management.
+    :param environment: the environment variables of the user's command.
+    :param interface: the network interface that the job uses on every node; None for the first whose name
+        does not begin with `mgmt`.
     """
     if len(set(nodes)) != len(nodes):
         raise UsageError(what="a node is named twice in --nodes")

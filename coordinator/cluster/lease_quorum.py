@@ -34,17 +34,19 @@ class NoMajorityError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class WitnessReply:
-    """One witness's reply: its lease state for the job, and how long each guard has been silent."""
+    """One witness's reply: what it has recorded of the job's leases, and how long ago each tree's lease guard
+    last asked it for a renewal.
+    """
 
     book: LeaseState
     silence: dict[str, float]
     ages: dict[int, float]
-    """Seconds since it learned of each lease, by serial."""
+    """Seconds since the witness learned of each of the job's leases, by the lease's serial number."""
 
 
 class Quorum:
-    """Sends questions about one job's leases to its witnesses. Calls that a majority has overtaken go on
-    until the quorum is closed.
+    """Sends questions about one job's leases to its witnesses. Once a majority has answered, the calls to the
+    slower witnesses continue in the background until this object is closed.
     """
 
     def __init__(self, job: str, cluster: Cluster, pool: ThreadPoolExecutor, held: ExitStack) -> None:

@@ -29,7 +29,9 @@ from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 PROTOCOL = 6
-"""The protocol version that leases need. Older agents would run a tree without a lease guard."""
+"""The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
+lease guard.
+"""
 _FEWEST_WITNESSES = 3
 _VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
 _Replies = Mapping[str, WitnessReply]
@@ -68,7 +70,9 @@ class NoLeaseError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class LeaseStatus:
-    """What a majority of witnesses says of a lease. Only trees that are known to be guarded are listed."""
+    """What a majority of witnesses says of a job's lease. It lists only the trees that are known to have a
+    lease guard.
+    """
 
     incarnation: int
     term: timedelta
@@ -78,9 +82,11 @@ class LeaseStatus:
     silent_witnesses: list[str]
     """The witnesses that had not answered when the majority had. They may just be slower."""
     started: str = ""
-    """The incarnation's start time, as in its job record. It tells apart two runs with the same number."""
+    """The start time of the incarnation that holds the lease, as in the job's record. It tells apart two runs
+    with the same incarnation number.
+    """
     nodes: dict[int, str] = field(default_factory=dict)
-    """Where each tree was last heard from."""
+    """The node from which the witnesses last heard of each tree, by the tree's number."""
 
 
 def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
@@ -98,10 +104,10 @@ def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
 def fence(job_id: str, incarnation: int, cluster: Cluster) -> LeaseStatus:
     """Make the witnesses stop renewing the leases of this incarnation and all before it, for good.
 
-    Each tree in the result is dead `left` seconds after this returns, wherever it is. The call may be
-    repeated.
+    The result gives each tree's remaining seconds (`left`): that long after this returns, the tree is dead,
+    wherever it is. The call may be repeated.
 
-    :raises NoMajorityError, NoLeaseError: nothing is proven.
+    :raises NoMajorityError, NoLeaseError: no tree is proven dead.
     """
     with quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
@@ -114,7 +120,8 @@ def add_lease(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, term: ti
     """Give a running job a lease. If it has one already, keep that, and send it to witnesses that have missed
     it.
 
-    :raises CwError: the job runs on. Some trees may have guards, but they prove nothing; call again.
+    :raises CwError: that failed, and the job runs on. Some trees may have got lease guards, but the lease
+        can't yet prove a tree dead; call again.
     """
     with quorum_of(job.id, cluster) as quorum:
         if job.lease:
@@ -133,7 +140,7 @@ def add_lease(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, term: ti
 
 
 def check_term(cluster: Cluster, term: timedelta) -> None:
-    """Check that the cluster can give a lease with this term.
+    """Check that the cluster can give a lease that lasts for `term` after each renewal.
 
     :raises UsageError, TooFewWitnessesError: the term is out of range, or there are too few witnesses.
     """
@@ -159,12 +166,12 @@ def leased_start(job: ClusterJob, awake: Cluster, term: timedelta | None) -> Ite
 def acquire(
     quorum: Quorum, job: ClusterJob, term: timedelta, *, restore: str = "", dead: Collection[str] = ()
 ) -> Lease:
-    """Create a lease, and have a majority of the witnesses admit it.
+    """Create a lease for a job, and have a majority of the witnesses accept it.
 
-    :param restore: the id of the restore that asks. A restore guards every tree before it runs, so its lease
-        is complete at once.
+    :param restore: the id of the restore that asks. A restore starts every tree's lease guard before the tree
+        runs, so its lease covers all trees from the beginning.
     :param dead: nodes on which earlier incarnations are known to have ended.
-    :raises NoMajorityError, LeaseHeldError: no majority has admitted the lease.
+    :raises NoMajorityError, LeaseHeldError: no majority has accepted the lease.
     """
     check_term(quorum.cluster, term)
     witnesses = dict(quorum.cluster.witnesses)
@@ -231,9 +238,10 @@ def _start_guards(quorum: Quorum, lease: Lease, job: ClusterJob, *, new: bool) -
 def _ended_guards(
     quorum: Quorum, replies: _Replies, incarnation: int, restore: str, dead: Collection[str]
 ) -> set[str]:
-    """Return the guards of earlier leases whose trees have ended.
+    """Return the ids of the lease guards of the job's earlier leases whose trees have ended.
 
-    The nodes are asked after the witnesses, so a guard that has begun meanwhile is not among them.
+    The witnesses name the guards first, and the nodes are asked about their trees afterwards. So a guard that
+    starts in between is not mistaken for an ended one.
 
     :raises LeaseHeldError: the tree of another guard may still run.
     """

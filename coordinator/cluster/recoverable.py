@@ -39,7 +39,9 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef, check_identit
 
 _STORE_TIMEOUT = timedelta(seconds=1)
 _NEWER_SNAPSHOT_TIMEOUT = timedelta(seconds=30)
-"""How long to wait for a store that has a newer snapshot than the caches, or may have."""
+"""How long a recovery waits for the store to answer if it has, or may have, a newer snapshot than the nodes'
+caches.
+"""
 _STORE_FAILED = (StoreError, RepositoryNotFoundError, IntegrityError, TimeoutError)
 _T = TypeVar("_T")
 
@@ -57,7 +59,9 @@ class RecoverySources:
     notes: list[str]
     """Messages for the user about newer snapshots that were passed over, or may have been."""
     repository: CachedRepository
-    """The repository to restore them from. It reads from the caches first."""
+    """The repository from which a recovery restores the snapshots that were found. It reads from the nodes'
+    caches first.
+    """
 
 
 @contextmanager
@@ -121,10 +125,11 @@ def _list_store(url: str, job: str) -> _StoreListing:
 
 
 def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
-    """Return whether a later take would have removed or flagged this cached snapshot.
+    """Return whether this cached snapshot is on a node that hears of the job's later takes. If so, a newer
+    snapshot would have removed it or marked it as superseded.
 
-    That holds on the job's own nodes. For a job on a single, dead node, it holds on the partner that kept the
-    second copy.
+    The job's own nodes hear of them. For a job on a single, dead node, so does the node that kept the second
+    copy.
     """
     return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
 
@@ -169,8 +174,8 @@ class _SnapshotSearch:
         self.opened = Repository.open(offline, configured_keys(settings))
 
     def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
-        """Wait for the store's answer. If it fails or is late and something is `cached`, add a note and
-        return None.
+        """Wait for the store's answer to a request. If the store fails or is late, and the nodes' caches have
+        snapshots (`cached`), add a message for the user and return None.
         """
         if not cached:
             return answer.result()
@@ -216,7 +221,9 @@ class _SnapshotSearch:
         return found
 
     def _locate(self, one: PinnedSnapshot, *, in_store: bool) -> str:
-        """Record where a pinned snapshot's objects are. Return why it can't be restored, or "" if it can."""
+        """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
+        if it can.
+        """
         pin, missing = one.pin, self._inventory.missing(one.pin)
         if missing and in_store:  # by the store's index, because a prune may have moved its chunks
             return ""

@@ -39,17 +39,18 @@ from cw_snapshot.storage.read.reader import load_manifest
 
 _PARTNERS_ASKED = 4
 _PACKS_PER_INDEX = 64
-"""How many packs one index lists. Even with the smallest chunks, such an index fits into a message to an
-agent.
+"""How many packs one object of a cached snapshot's chunk index lists. Even with the smallest chunks, such an
+object fits into a message to an agent.
 """
 _Needs = dict[str, Counter[str]]
-"""For each object, how many of its chunks each node needs."""
+"""For each repository object, by name: how many of its chunks the tree of each node needs."""
 
 
 class Replication:
-    """Replicates one take between the nodes' caches. Create it before the pause.
+    """Copies the snapshot of one take between the nodes' caches, so that two nodes have each piece. Create it
+    before the pause.
 
-    A problem with the caches never fails the take; it only sets `why_not`.
+    A problem with the caches never fails the take; the reason is only recorded in `why_not`.
     """
 
     def __init__(
@@ -80,7 +81,9 @@ class Replication:
         self._older = [*inventory.unpinned, *(one.entry for one in older)]
         cached_commits = [one.pin.snapshot for one in older]
         self.before = tuple(dict.fromkeys([*repository.predecessors(op.job), *cached_commits]))
-        """The ids of the job's earlier snapshots, durable or cached, for the commit's field `before`."""
+        """The ids of the job's earlier snapshots, durable or cached. The new commit lists them, which orders
+        the snapshots without a clock.
+        """
         self._nodes += [node for node in others if node in inventory.limits][:1]
         self.why_not = self._obstacle(inventory)
         """Why the snapshot won't be cached; empty if it will."""
@@ -102,7 +105,8 @@ class Replication:
         )
 
     def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, TakenTree]) -> bool:
-        """Copy and pin the snapshot, once all trees are in their nodes' caches. Return whether that worked.
+        """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
+        Call it once all trees are in their own nodes' caches. Return whether that worked.
 
         :param index: the chunks that the store had before this take.
         :param trees: each participant's result.
@@ -183,8 +187,8 @@ class Replication:
         return [*new, *known.indexed_packs(old)], needs
 
     def _put_indexes(self, packs: Sequence[IndexedPack], inventory: CacheInventory) -> dict[str, int]:
-        """Put an index of the snapshot's chunks into the caches; the store never gets it. Return its objects'
-        sizes by name.
+        """Write an index of which pack holds each of the snapshot's chunks into the caches; the store never
+        gets it. Return the size of each index object, by name.
         """
         sizes = {}
         for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
@@ -222,8 +226,8 @@ class Replication:
         self._update_entries({"remove": self._older})
 
     def committed(self) -> None:
-        """Tell the caches that the snapshot is durable. If it is not cached itself, older ones stay until
-        their room is needed.
+        """Tell the nodes' caches that the new snapshot is durable. If it could not be cached, the job's older
+        cached snapshots stay until their room is needed.
         """
         uncached: CacheChanges = {"remove": [self.entry], "superseded": self._older}
         self._update_entries({"durable": [self.entry]} if self._pinned else uncached)

@@ -1,4 +1,4 @@
-"""Run the start checks on all nodes of a new job, before any of them starts a tree."""
+"""Run the preflight checks for a new job on all its nodes, before any of them starts a tree."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ _TOO_OLD = ("unknown-topic", "agent-too-old")
 def findings(
     request: StartRequest, clients: Mapping[str, AgentClient], trees: Mapping[str, wire.StartRequest]
 ) -> list[dict[str, Any]]:
-    """Return the findings of the command and of all nodes, in the form that the job's record keeps.
+    """Run the preflight checks for a job's start on all its nodes. Return their findings and those that this
+    command has made, in the form that the job's record keeps.
 
     :param trees: what each node is about to start.
-    :raises StartRefusedError: there are some, and the request is strict.
+    :raises StartRefusedError: there are findings, and the request asks to refuse a start with any.
     :raises CwError: a node does not answer, or its own settings refuse the start.
     """
 

@@ -1,5 +1,5 @@
-"""Turn the rates of a link test into the fewest faulty NICs, switches and pairs that explain the
-bad paths.
+"""Explain the slow and dead NIC-to-NIC paths of a link test by the fewest faulty NICs, switches and pairs of
+NICs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LinkFaultKind = Literal["pair", "nic", "switch"]
 @dataclass(frozen=True, slots=True)
 class PathResult:
     rate: float
-    """The measured bytes per second; 0 with an error."""
+    """The bytes per second measured from one NIC to another; 0 if the measurement failed."""
     error: str = ""
 
 
@@ -40,7 +40,7 @@ def rate_text(rate: float) -> str:
 
 
 class PathComparison:
-    """Compares the rate of each path with the usual rate of its network.
+    """Compares the measured rate of each path from one NIC to another with the usual rate in its subnet.
 
     :param factor: a path is slow if the usual rate is more than this many times its own.
     """
@@ -65,15 +65,17 @@ class PathComparison:
         }
 
     def _usual(self, paths: Sequence[NicPath]) -> float:
-        """Return the rate that the best sixth of the paths reach. If half of the NICs are slow, only that
-        many paths are good.
+        """Return the rate that counts as normal for these NIC-to-NIC paths: the one that the fastest sixth of
+        them reach. Even if half of the NICs are slow, that many paths join two good ones.
         """
         rates = sorted(rate for path in paths if (rate := self.results[path].rate))
         # One lucky path sets no standard, unless there are only two.
         return rates[-max(len(rates) // 6, 2) if len(rates) > 2 else -1] if rates else 0.0
 
     def faults(self) -> list[LinkFault]:
-        """Return the faults that explain the bad paths, dead ones before slow ones."""
+        """Return the faulty NICs, switches and pairs of NICs that explain the bad paths, dead ones before
+        slow ones.
+        """
         found = []
         for name, paths in self.paths.items():
             dead = {path for path in paths if not self.results[path].rate}
@@ -106,7 +108,9 @@ class PathComparison:
 def _causes(
     paths: Sequence[NicPath], bad: set[NicPath]
 ) -> Iterator[tuple[LinkFaultKind, list[NicUnderTest], list[NicPath]]]:
-    """Yield the suspected parts, each with the bad paths that it explains and no earlier one does."""
+    """Yield each suspected NIC, switch or pair of NICs: the kind of fault, its NICs, and the slow or dead
+    paths that it explains and no earlier suspect does.
+    """
     if not bad:
         return
     left = set(bad)
@@ -152,7 +156,9 @@ def _suspects(
 
 
 def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
-    """Return the sets of NICs that are connected by good paths, smallest first."""
+    """Split the NICs into groups whose members reach each other over paths that tested good, smallest group
+    first.
+    """
     side = {nic: {nic} for nic in nics}
     for one, other in good:
         if side[one] is not side[other]:

@@ -51,8 +51,8 @@ def max_rounds(networks: Networks) -> int:
 
 
 def rounds(networks: Networks) -> Iterator[list[NicPath]]:
-    """Yield rounds that cover each path between NICs of different nodes in a network once. No NIC is twice in
-    a round.
+    """Yield the rounds of a link test, each a set of (sender, receiver) NICs to measure at the same time.
+    Every such pair on different nodes of a subnet comes once, and no NIC is twice in a round.
     """
     for parts in zip_longest(*map(_tournament, networks.values()), fillvalue=()):
         if paths := list(chain.from_iterable(parts)):

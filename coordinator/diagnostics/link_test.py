@@ -40,12 +40,18 @@ from cw_snapshot.snapshot.network.netns import matches_ifname
 
 _SHORTEST_ROUND, _LONGEST_ROUND = 0.3, 2.0
 _SENDING, _PATIENCE = 0.25, 0.9
-"""The share of a round in which data flows, and the share that a node may take for everything."""
+"""Two fractions of the time of one round of a link test: for how long data is sent, and how long a node may
+take for its whole measurement.
+"""
 _FIRST_PASS = 2 / 3
-"""The share of the time for measuring every path once; the rest is for repeating the bad ones."""
+"""The fraction of a link test's time for measuring every pair of NICs once; the rest is for measuring the bad
+ones again.
+"""
 _REPEATS = 3
 _OPENING, _CLOSING = 1.5, 0.5
-"""Seconds reserved before the first round and after the last."""
+"""Seconds of a link test's time limit that are reserved for setting up before the first measurement, and for
+finishing after the last.
+"""
 
 
 class NoSharedNetworkError(CwError):
@@ -130,9 +136,9 @@ def run_link_test(
     factor: float,
     tell: Callable[[str], None],
 ) -> LinkTestReport:
-    """Measure all paths between the chosen NICs of `nodes`, within `seconds`.
+    """Measure the rate between all pairs of the chosen NICs of `nodes`, within `seconds`.
 
-    :param factor: see :class:`PathComparison`.
+    :param factor: a pair is slow if the usual rate in its subnet is more than this many times its own.
     :raises CwError: the test can't be done as asked, or an agent does not answer.
     """
     began = time.monotonic()
@@ -226,7 +232,9 @@ class _LinkTest:
                 self._ports[nic] = answers[nic.node]["ports"][nic.name]
 
     def measure(self, paths: Sequence[NicPath], length: float) -> bool:
-        """Run one round of at most `length` seconds. Return False if the test's time is up."""
+        """Measure the rates of these (sender, receiver) NICs at the same time, in at most `length` seconds.
+        Return False if the test's time is up.
+        """
         if self._seconds_left() < length:
             return False
         found, by_node = {}, defaultdict(list)

@@ -1,8 +1,8 @@
-"""Check that the network between this machine and other nodes passes restored TCP connections, which have no
-SYN.
+"""Check that the network between this machine and other nodes passes restored TCP connections, for which a
+firewall has seen no SYN.
 
-Both ends take part, since a reset does not say whether the peer or a firewall sent it. The flow goes to the
-agent's own port, so that only the missing SYN sets it apart from the call that prepares it.
+Both ends take part, since a reset does not say whether the peer or a firewall sent it. The test connection
+goes to the agent's own port, so that it differs only by the missing SYN from the gRPC call that prepares it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ _FIX = (
 
 
 def check_flows(cluster_file: Path, limit: timedelta = CALL_TIMEOUT / 2) -> list[Finding]:
-    """Test a few nodes, and return findings for `doctor`. There are none if the cluster has no other node.
+    """Test whether TCP connections without a SYN, as a restore makes them, reach a few of the cluster's
+    nodes. Return findings for `doctor`; none if the cluster has no other node.
 
-    :param limit: how long the echo may take.
+    :param limit: how long a node may take to echo a byte over such a connection.
     """
     try:
         cluster = Cluster.load(cluster_file)

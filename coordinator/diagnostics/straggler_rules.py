@@ -14,15 +14,17 @@ from typing import Any, Literal, NamedTuple
 SLICES = 20
 MIN_SECONDS = 5
 _LATE = 0.2
-"""The share of their time that other ranks must wait for a rank to count as slow. Equal ranks that share busy
-processors reach 0.14.
+"""The fraction of their time that other ranks must spend waiting for a rank before it counts as slow. Equally
+fast ranks that compete for busy CPUs reach 0.14.
 """
 _CLEAR = 3
-"""How many times the waiting share must exceed its own scatter."""
+"""A factor against noise: a rank counts as steadily late only if the fraction of time that others wait for it
+is this many times its median deviation between time slices.
+"""
 _SLOWER = 8
 _BUSY = 0.2
-"""A link counts as slow only if its sender is busy for this share of the time, and it is `_SLOWER` times
-slower than another.
+"""The fraction of the time for which a link's sender must have data in flight before the link can count as
+slow. It must also be `_SLOWER` times slower than another link.
 """
 _SHOWN = 8
 
@@ -53,7 +55,9 @@ class RankId(NamedTuple):
 
 
 class CollectiveMark(NamedTuple):
-    """A rank's own clock, and its total time inside collectives, in seconds."""
+    """One timing sample of a rank: the time on its own clock, and the total time that it has spent inside
+    NCCL collectives so far, both in seconds.
+    """
 
     at: float
     inside: float
@@ -65,9 +69,13 @@ class CommunicatorTimes:
 
     size: int
     marks: Mapping[RankId, Mapping[int, CollectiveMark]]
-    """Each rank's marks, by the number of the collective before which they were taken."""
+    """Each rank's samples of its clock and of its total time inside collectives, by the sequence number of
+    the collective before which each was taken.
+    """
     timed: bool = True
-    """False once a rank has sent to itself, as in an all-to-all: NCCL then reports wrong times."""
+    """Whether this communicator's timings can be trusted. False once a rank has sent to itself, as in an
+    all-to-all: NCCL then reports wrong times.
+    """
 
 
 class LinkEnd(NamedTuple):
@@ -80,30 +88,34 @@ class LinkEnd(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LaneStats:
-    """A connection of the net plugin, as its sender saw it."""
+    """The traffic statistics of one NIC-to-NIC connection of our NCCL net plugin, as its sender measured
+    them.
+    """
 
     source: LinkEnd
     target: LinkEnd
     samples: int
-    """The number of seconds in which it delivered something."""
+    """The number of one-second samples in which the connection delivered data."""
     busy: float
-    """The share of the time with chunks in flight."""
+    """The fraction of the time in which the connection had data in flight."""
     rate: float
-    """Bytes per second while it was busy."""
+    """The connection's bytes per second while it had data in flight."""
     chunk_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class _RankSplit:
-    """A communicator's ranks, divided into late and waiting ones at the widest gap between their times inside
-    collectives.
+    """The ranks of an NCCL communicator, divided into those that arrive late at collectives and those that
+    wait for them. They are sorted by their time inside collectives, and cut at the widest gap.
     """
 
     late: list[RankId]
     waiting: list[RankId]
     share: float
     with_longest: float
-    """The widest gap if the longest slice counts, as a share of the time."""
+    """The widest gap between the ranks' times inside collectives, as a fraction of the whole observed time.
+    Unlike `share`, it includes the longest time slice, which may hold a take's pause.
+    """
     steady: bool
     collectives: int
     seconds: float
@@ -173,8 +185,9 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
 
 
 def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
-    """Return the ranks that were compared with `rank`, directly or through others. That must be all, because
-    the ranks of a slow node look equal among themselves.
+    """Return the ranks whose waiting times were compared with those of `rank`, in a shared communicator or
+    through other ranks. A job counts as even only if these are all ranks, because the ranks of a slow node
+    look equal among themselves.
     """
     found, before = {rank}, 0
     while len(found) > before:
@@ -186,7 +199,9 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
 
 
 def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
-    """Return the split over the whole time, or over its newer half if a rank became slow only then."""
+    """Divide a communicator's ranks into late and waiting ones, judged over the whole observed time, or over
+    its newer half if a rank became slow only then. None if there are too few samples.
+    """
     common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
     whole, newer = _split(group, common), _split(group, common[len(common) // 2 :])
     return newer if newer and newer.steady and not (whole and whole.steady) else whole
@@ -257,8 +272,8 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
 
 
 def _is_slower(link: LaneStats, other: LaneStats) -> bool:
-    """Return whether `link` is slower both in rate and in time per chunk. Either alone misleads: small chunks
-    lower the rate, and large ones take longer.
+    """Return whether `link` is much slower than `other`, both in bytes per second and in time per piece of
+    data sent. Either alone misleads: small pieces lower the rate, and large ones take longer.
     """
     return link.rate * _SLOWER < other.rate and link.chunk_seconds > other.chunk_seconds * _SLOWER / 2
 

@@ -38,8 +38,8 @@ class StragglerMonitor:
         self._to_clear = 0.0
 
     def check(self) -> Straggler:
-        """Look for a straggler in the time since the last result other than `unknown`, so that no evidence
-        counts twice.
+        """Look for the rank, node or link that slows the job, in the time since the last check that reached a
+        verdict, so that no evidence counts twice.
         """
         now = time.monotonic()
         seconds = min(now - self._since, _LONGEST_SECONDS)

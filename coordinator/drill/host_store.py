@@ -1,6 +1,7 @@
-"""Access a store from the network namespace in which the command started.
+"""Lets a drill, which runs in an empty network namespace, reach the store through the host's network.
 
-Network namespaces are per thread. The store's threads start before the others leave, and stay behind.
+Network namespaces are per thread. The threads that access the store start first and stay in the host's
+namespace; then the drill's own thread leaves it.
 """
 
 from __future__ import annotations

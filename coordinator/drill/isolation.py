@@ -69,9 +69,10 @@ class MountProtection(Enum):
 
 
 def paths_to_protect(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]:
-    """Return the mount points and top-level folders that must be protected, parents first. Pure.
+    """Return the mount points and top-level folders that must be protected from a drill's writes, parents
+    first. Pure.
 
-    :param roots: the folders in `/`: an overlay over `/` itself would not be seen.
+    :param roots: the folders in `/`. Each needs its own overlay, since one over `/` itself would not be seen.
     """
     points = {mount.point for mount in mounts}
     kept = {m.point for m in mounts if m.kind not in _VIRTUAL_FILE_SYSTEMS and m.point != "/"}

@@ -90,7 +90,8 @@ def restore_on_lab(
 def restore_despite_changed_files(
     commit: Commit, site: Executor, repository: Repository, progress: ProgressSink
 ) -> list[str]:
-    """Restore a snapshot, truncating the job's files where possible and otherwise using them as they are.
+    """Restore a snapshot for a drill although the job's files have changed since. Files that have grown are
+    cut back to their size at the snapshot; if that is not enough, the files are used as they are now.
 
     Return a message for each file that was used as it is.
     """

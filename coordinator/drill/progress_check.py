@@ -42,8 +42,9 @@ class DrillReport:
     output_bytes: int = 0
     """How many bytes the job wrote to its logs."""
     changed_files: list[str] = field(default_factory=list)
-    """Files whose content at the snapshot is lost. The drill used them as they are now; a restore asks what
-    to do (`--files`)."""
+    """The job's files that have changed since the snapshot, which has no copy of them. The drill used them as
+    they are now; a real restore needs `--files` to say what to do.
+    """
     read_only: list[str] = field(default_factory=list)
     """File systems that could only be protected by making them read-only."""
     problems: list[str] = field(default_factory=list)
@@ -53,9 +54,10 @@ class DrillReport:
 
 
 def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: timedelta) -> None:
-    """Watch a job for a while and record its activity in the report.
+    """Watch a drill's restored job for `run_for`, and record in the report each rank's CPU time, and whether
+    the job ended.
 
-    :param stores: one for each of its trees.
+    :param stores: the job records of each of its trees.
     """
     printed = _log_bytes(report.job, stores)
     living: list[TreeProcess] = []

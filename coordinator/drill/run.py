@@ -58,11 +58,15 @@ _MIB = 1 << 20
 _SHARE = 0.8
 """The share of the available memory that a drill may use. The original job may still run and grow."""
 _STORE_THREADS = 4
-"""Threads in addition to those that read pages."""
+"""How many threads a drill keeps in the host's network for calls to the store, beyond one for each thread
+that reads pages.
+"""
 _KEPT = timedelta(days=7)
 """How long the logs of a failed drill are kept."""
 _NON_ROUTABLE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
-"""Prefixes of addresses that every namespace has, or none has."""
+"""Prefixes of the socket addresses that a drill need not add to its network namespace: loopback, wildcard and
+unknown ones.
+"""
 
 
 class NoRoomForDrillError(CwError):
@@ -129,9 +133,9 @@ def drill(
 
 @contextmanager
 def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> Iterator[None]:
-    """Write the drill's audit lines from a thread that keeps the host's mounts.
+    """Write the drill's lines of the audit trail from a thread that keeps the host's mounts.
 
-    Whatever the other threads write goes to an overlay and is lost.
+    Whatever the other threads write goes to a temporary overlay and is lost.
     """
     line = audit.on_repository(settings, "drill", repository, ref)
     with ThreadPoolExecutor(1) as outside, ExitStack() as end:

@@ -77,8 +77,9 @@ def diff_lists(first: Sequence[H], second: Sequence[H]) -> ListDiff[H]:
 def pair_up(
     first: Sequence[T], second: Sequence[T], keys: Sequence[Callable[[T], Hashable]]
 ) -> list[Pair[T]]:
-    """Pair items in order by the first key, then the rest by the second key, and so on. Leftovers stay
-    unpaired."""
+    """Match the items of two lists into pairs: those that are equal under the first key function, in order,
+    then the rest under the second, and so on. Leftovers stay unpaired.
+    """
     partner: dict[int, int] = {}
     free = dict.fromkeys(range(len(second)))
     for key in keys:

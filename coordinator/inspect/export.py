@@ -24,7 +24,7 @@ from cw_snapshot.storage.pages import PAGE_SIZE, Run
 from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGES = "pages/"
-"""The prefix of the streams that hold a process's memory; the pid follows."""
+"""The name prefix under which a tree's manifest lists the memory of each process; the pid follows."""
 
 
 class ExportExistsError(CwError):
@@ -161,7 +161,9 @@ def _export_tree(
 
 
 def _runs(extents: Extents, *, zero: bool) -> list[Run]:
-    """Return the data extents of a stream, or its zeros, as (address, bytes)."""
+    """Return the stored ranges of a process's memory or a file that hold data, or with `zero` those that are
+    all zeros, as (start, bytes).
+    """
     chosen = extents[(extents["chunk"] == ZERO) == zero]
     sizes = chosen["pages"].astype(np.int64) * PAGE_SIZE
     return list(zip(chosen["start"].tolist(), sizes.tolist(), strict=True))

@@ -47,7 +47,7 @@ class StatusOverview:
     runner: bool
     """Whether a policy runner is active."""
     jobs: list[Risk]
-    """The risk of each job, most urgent first."""
+    """Each job with the assessment of what a failure would cost it, most urgent first."""
     unread: list[str]
     """A message for each record, node or snapshot that could not be read."""
     prune_failure: str = ""
@@ -107,8 +107,8 @@ class _OverviewReader:
 
     @contextmanager
     def _noting_errors(self, what: str) -> Iterator[None]:
-        """Record any exception of the block as an unreadable item, and continue. A damaged record can raise
-        anything.
+        """Catch any exception in the `with` block, list it on the status page as something that could not be
+        read, and continue. A damaged record can raise anything.
         """
         try:
             yield
@@ -220,8 +220,9 @@ class _OverviewReader:
                 snapshot.at = self._begun.get(snapshot.id, snapshot.at)
 
     def _redact(self, *others: str) -> list[str]:
-        """Redact the free text of all jobs in place, and return `others` redacted. A secret found in one
-        text, or in our environment, is hidden in all."""
+        """Hide secrets in the commands, labels and messages of all jobs, in place, and return the extra texts
+        `others` with theirs hidden. A secret found in one text, or in our environment, is hidden in all.
+        """
         redactor, jobs = self._redactor, self._jobs.values()
         redactor.learn(os.environ)
         texts = set(others)

@@ -26,16 +26,20 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 RECENT = 20
 """How many snapshots of each job to read. Each costs one request to the store."""
 _REQUESTS, _FEWEST = 4000, 3
-"""With many jobs, read fewer of each to stay near this many requests."""
+"""The number of requests to the store that the status page aims to stay near, by reading fewer snapshots of
+each job if there are many jobs; and the fewest that it reads of each.
+"""
 _JOBS_AT_ONCE = 16
 
 T = TypeVar("T")
 
 
 def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> tuple[list[T], str]:
-    """Collect items until the time limit. Return them, and why the rest did not arrive ("" if all did).
+    """Collect what a generator yields until the time limit. Return those items, and why the rest did not
+    arrive ("" if all did).
 
-    Forks, because a thread that hangs on a store or a mount can't be ended. The caller must have no threads.
+    It runs in a forked child, because a thread that hangs on a store or a mount can't be ended. The caller
+    must have no threads.
     """
     context = multiprocessing.get_context("fork")
     ours, theirs = context.Pipe(duplex=False)
@@ -128,8 +132,8 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
 
 
 def job_states(settings: Settings, jobs: Sequence[ClusterJob]) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield each job's id, its state, and the errors of its nodes. Unlike `ps`, this finishes no
-    migration.
+    """Yield each job's id, its state, and the errors of its nodes. Unlike `cw-snapshot ps`, this only reads:
+    it does not commit or abort an interrupted migration that it finds.
     """
     from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
     from cw_snapshot.coordinator.cluster.jobs import tree_states

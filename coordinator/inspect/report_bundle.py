@@ -251,7 +251,9 @@ _CONTENTS = {
 
 
 def readme(bundle: ReportBundle, record: dict[str, Any], members: dict[str, Any]) -> str:
-    """List the contents and what was hidden, for review before sending."""
+    """Return the bug report's README, which lists its files and how many secrets were hidden, for review
+    before sending.
+    """
     lines = [
         f"Report about {bundle.operation}: {bundle.kind} of job {bundle.job}, {bundle.standing}.",
         f"Begun {record.get('begun', 'unknown')}, ended {record.get('ended', 'not yet')}.",

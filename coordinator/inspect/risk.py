@@ -13,7 +13,9 @@ from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
 
 _SLACK = 60.0
-"""Seconds by which a take may be late, or a clock ahead."""
+"""The tolerance, in seconds, before a job is flagged because a scheduled snapshot is late, or because a
+snapshot's time lies in the future.
+"""
 _ATTENTION_SECONDS = 7 * 86400.0
 """A dead job is flagged for this many seconds after its last sign of life."""
 
@@ -45,7 +47,7 @@ class TimelineEvent:
     text: str = ""
     incarnation: int = 0
     done: int = 0
-    """How many of the `seen` bytes a running operation has handled."""
+    """How many bytes a running operation has handled so far, out of its total in `seen`."""
 
     @property
     def runs(self) -> bool:
@@ -150,8 +152,8 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
 
 
 def _saved_at(job: JobOverview) -> float | None:
-    """Return the time up to which the current incarnation's work is saved. Earlier runs of the id don't
-    count.
+    """Return the time up to which a snapshot holds the current incarnation's work, or None if none does.
+    Snapshots of earlier jobs with the same id don't count.
     """
     good = [s for s in job.snapshots or [] if not s.failed]
     own = [s for s in good if s.incarnation == job.incarnation and s.at >= (job.started or 0)]

@@ -29,7 +29,9 @@ def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | 
 
 
 def memory_of(stream: ManifestStream | None) -> dict[str, int]:
-    """Return the bytes of data pages and of zero pages in a process's memory stream."""
+    """Return how many bytes of a process's memory in a snapshot are data pages, and how many are
+    zero pages.
+    """
     if stream is None:
         return {"data_bytes": 0, "zero_bytes": 0}
     pages = stream.extents["pages"].astype(np.int64)

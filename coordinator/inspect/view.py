@@ -49,14 +49,16 @@ class TreeView:
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
     streams: tuple[PageSpans, ...]
-    """The page ranges and chunks of every stream that is stored for the tree."""
+    """For each piece of content that the tree's manifest lists (a process's memory, an image, a file): its
+    page ranges and the chunks that hold them.
+    """
 
 
 def load_views(
     repository: Repository, first: Commit, second: Commit, *, threads: int
 ) -> tuple[list[TreeView], list[TreeView]]:
-    """Load two snapshots with a common numbering of their chunks, for comparison. Only small images
-    are read.
+    """Load the trees of two snapshots for comparison, with equal chunks given equal numbers in both. Of the
+    stored data, only small criu images are read, and no pages.
     """
     index = repository.load_index()
     commits = (first, second)
@@ -95,7 +97,7 @@ def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: in
 
 
 def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
-    """Unpack the images that describe memory."""
+    """Write those of a tree's stored images that describe its memory layout into `folder`."""
     names = [name for name in reader.streams if imaged_memory.is_needed(name)]
     (folder / family_images.FOLDER).mkdir()
     for name, data in reader.read_files(names, threads=threads).items():

@@ -1,4 +1,6 @@
-"""The handle of a job that runs on the nodes of a cluster. Importing it loads gRPC, which is slow."""
+"""Starting, stopping and inspecting a job that runs on the nodes of a cluster. Importing this module loads
+gRPC, which is slow.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,9 @@ class ClusterJobHandle(JobHandle):
             )
 
     def _wait_for_slow_nodes(self) -> None:
-        """Wait for agents that are up but don't answer in time: the scheduler has not ended their trees."""
+        """Wait until the agents that accept connections but are too slow to answer do answer. Their nodes are
+        alive, so the job's trees may still run there although the scheduler has requeued it.
+        """
         deadline, logged = time.monotonic() + deadlines.SLOW_NODE.total_seconds(), ""
         while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
@@ -107,7 +111,9 @@ class ClusterJobHandle(JobHandle):
         return self._running_check()
 
     def stop(self, grace: timedelta, assume_dead: Sequence[str] = ()) -> JobReport:
-        """Also stop a job that another machine has started, and of which we have no record."""
+        """Stop the job on all its nodes, with SIGKILL after `grace`. This also works for a job that another
+        machine has started, and of which we have no record.
+        """
         from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
 
         if (known := self._records.find(self.id)) is not None:
@@ -124,7 +130,9 @@ class ClusterJobHandle(JobHandle):
         return JobReport(document, f"{self.id} has ended on {where}")
 
     def terminate(self) -> None:
-        """Also abort a running recovery: the agents would keep the job after its allocation has ended."""
+        """Stop the job on all its nodes because the scheduler has sent SIGTERM. A running recovery is aborted
+        first: otherwise the agents would keep the job after its allocation has ended.
+        """
         state_dir = self.environment.settings.state_dir
         self._records.mark_stop_requested(self._record())
         if restoring := running_restore(state_dir, self.id):

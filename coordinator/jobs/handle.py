@@ -23,7 +23,9 @@ LOCAL_NODE = "-"
 
 @dataclass(frozen=True, slots=True)
 class JobEnvironment:
-    """What every handle needs from its command."""
+    """What a command gives to a `JobHandle`, the object that controls one job: the job records, the settings,
+    the cluster file and a function that logs.
+    """
 
     store: JobRecords
     settings: Settings
@@ -49,7 +51,9 @@ class JobExit(JobReport):
     started: str
     """When its last incarnation started."""
     maybe_killed: bool
-    """Whether it ended as a job does that `take --stop` has killed."""
+    """Whether `take --stop` may have been what ended the job: a local job died of SIGKILL, or a cluster job
+    exited with a status other than 0.
+    """
 
 
 class JobHandle(ABC):
@@ -78,7 +82,9 @@ class JobHandle(ABC):
 
     @abstractmethod
     def clean_up_after_requeue(self) -> None:
-        """Stop the trees that have survived the job's previous allocation."""
+        """After the scheduler has requeued the job, stop its trees that still run from the previous
+        allocation.
+        """
 
     @abstractmethod
     def start(
@@ -88,7 +94,9 @@ class JobHandle(ABC):
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
-        """Return the job's `incarnation`, `command`, `start_findings`, and its `log` or `nodes`."""
+        """Return a JSON description of the job: its `incarnation`, its `command`, the preflight findings of
+        its start (`start_findings`), and its `log` path or its `nodes`.
+        """
 
     @abstractmethod
     def runs(self) -> bool:
@@ -115,7 +123,9 @@ class JobHandle(ABC):
 
     @abstractmethod
     def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
-        """Return the net plugin's counters of each process, by node, and a message for each silent node."""
+        """Return the traffic counters of our NCCL net plugin in each process, by node, and a message for each
+        node that does not answer.
+        """
 
     @abstractmethod
     def straggler(self, seconds: float) -> Straggler:

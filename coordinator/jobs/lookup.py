@@ -19,7 +19,9 @@ def job_on(job: str, nodes: Sequence[str] | None, environment: JobEnvironment) -
 
 
 def find_job(job: str, environment: JobEnvironment) -> JobHandle:
-    """Return the handle of the job that was last started under this id. An unknown id gets a local one."""
+    """Return the `JobHandle` of the job that was last started under this id. An unknown id is treated as a
+    job of this machine.
+    """
     known = environment.store.on_nodes(job)
     return job_on(job, known.nodes if known else None, environment)
 

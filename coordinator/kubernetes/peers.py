@@ -15,9 +15,13 @@ from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiE
 
 _WATCH = timedelta(minutes=1)
 _REST = timedelta(seconds=2)
-"""The pause between two listings. It limits the load of a rollout, in which every agent sees every change."""
+"""The delay between two listings of the agents' pods. It limits the API server's load during a rollout, in
+which every agent sees every change.
+"""
 _LINGER = timedelta(minutes=5)
-"""How long a node stays listed without an agent's pod. Its jobs run on while that pod is replaced."""
+"""How long a node stays in the cluster file after its agent's pod has gone. Its jobs run on while that pod is
+replaced.
+"""
 
 
 def addresses_of(slices: Any) -> dict[str, str]:

@@ -28,8 +28,8 @@ _TRIES = 2
 """How often a snapshot is tried when criu fails, since memory may have been short only for a moment."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
 RETRY_LATER = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
-"""Error codes that mean that the job may be running or an agent is full. Any snapshot would fail the same
-way.
+"""The error codes of a restore that mean that the job may still be running, or that an agent has reached a
+limit. Any other snapshot would fail the same way.
 """
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {
@@ -46,7 +46,9 @@ more memory or a repaired node can restore it. Falling back to an older snapshot
 """
 _MISSING = "object-missing"
 _REPAIRABLE = "chunk-missing"
-"""The error code for missing chunks. Only the index may have lost them, so it does not prove damage."""
+"""The error code for missing chunks, which does not prove that a snapshot is damaged: the chunks may still be
+in their packs, and missing only from the repository's index.
+"""
 _RESTORE_FAILED = (ExitCode.ABORTED, ExitCode.INTERNAL)
 """The exit codes of a restore that began and failed, whatever the cause."""
 
@@ -92,7 +94,9 @@ class ResumeResult:
     """The snapshot that the job resumed from; None if it started from scratch."""
     why: str = ""
     failed: list[dict[str, Any]] = field(default_factory=list)
-    """Newer snapshots that could not be restored: `snapshot`, `code`, `message`, `marked` as damaged."""
+    """The newer snapshots that could not be restored. Each has its id (`snapshot`), the error's `code` and
+    `message`, and whether it was `marked` as damaged.
+    """
 
     def to_json(self) -> dict[str, Any]:
         return {"job": self.job, "snapshot": self.snapshot, "why": self.why, "failed": self.failed}
@@ -170,9 +174,9 @@ def resume(
 
 
 def newest_good(repository: Repository, job: str, owner: str | None = None) -> list[SnapshotRef]:
-    """Return the snapshots of a job that are not marked as bad, newest first. Takes `owner` as :func:`resume`
-    does.
+    """Return the snapshots of a job that are not marked as bad, newest first.
 
+    :param owner: the job's owner. None means the only owner that the job id has had, or else root.
     :raises OtherOwnersSnapshotsError: only other owners have snapshots, so `owner` may be wrong.
     """
     found = snapshots_of(repository, job)

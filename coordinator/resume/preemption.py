@@ -20,9 +20,13 @@ T = TypeVar("T")
 _POLL_INTERVAL = timedelta(milliseconds=200)
 """How often to check whether the job still runs, and whether another thread got the signal."""
 _FIRST_FORECAST = timedelta(seconds=10)
-"""The delay before the take's duration is estimated again. Jobs grow, mostly in their first minutes."""
+"""The first delay before we estimate again whether a take would fit into the grace period of a preemption.
+Jobs grow, mostly in their first minutes.
+"""
 _FORECAST = timedelta(minutes=5)
-"""The interval between forecasts doubles up to this limit."""
+"""The longest interval between two estimates of whether a take would fit into the grace period of a
+preemption. The interval doubles until it gets here.
+"""
 _NEXT_TRY = timedelta(seconds=1)
 _TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
 """The exit codes of failures that may not recur on the next take."""

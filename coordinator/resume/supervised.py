@@ -31,7 +31,9 @@ class FileOptions:
 
 @dataclass(slots=True)
 class SupervisedJob:
-    """Adds takes and restores to a job's handle, as `resume-or-run` needs them."""
+    """A job under `resume-or-run`, with the methods to restore it, wait for it, and take it before a
+    preemption.
+    """
 
     handle: JobHandle
     request: StartRequest

@@ -1,4 +1,4 @@
-"""Cluster schedulers: node states, spare nodes and draining (docs/spares.md).
+"""Cluster schedulers: node states, spare nodes and draining (docs/guides/failures.md).
 
 `scheduler` has the interface, `slurm` and `plain` implement it, and :func:`scheduler_of` chooses one.
 """

@@ -15,11 +15,14 @@ from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError
 
 OFF_SECONDS = 30.0
-"""For how many seconds after its last write `NODE.off` is valid. This is less than a node needs to boot and
-get a job, so a poller that dies leaves no false proof of death.
+"""For how many seconds after its last write the file `NODE.off` proves that a node is powered off. This is
+less than a node needs to boot and get a job, so a BMC poller that stops refreshing the file leaves no false
+proof of death.
 """
 _SKEW_SECONDS = 5.0
-"""A file server's clock may be this far ahead."""
+"""How many seconds in the future a node state file's modification time may lie, since a file server's clock
+may be ahead.
+"""
 _REASON_BYTES = 500
 
 
@@ -34,7 +37,7 @@ class NodeStatesError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class NodeStateFiles:
-    """The folder of node states. It need not exist."""
+    """The folder whose files say which nodes are off, fenced or drained. It need not exist."""
 
     folder: Path
 

@@ -49,8 +49,8 @@ class SlurmScheduler(Scheduler):
         self._number = self._job.labels[slurm_allocation.JOB_LABEL]
         self._added: list[str] = []
         self._verified = False
-        """Whether the allocation was seen to hold a node of the job. It may give all of them up
-        afterwards.
+        """Whether the Slurm allocation has been seen to hold one of the job's nodes, which shows that it is
+        the right one. It is remembered, because the allocation may give up all those nodes later.
         """
 
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
@@ -96,8 +96,8 @@ class SlurmScheduler(Scheduler):
             client.shrink(found, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:
-        """Return the job's allocation and its nodes. The job's label comes from a user's environment, so
-        verify it.
+        """Return the job's Slurm allocation and its nodes. The recorded Slurm job id comes from a user's
+        environment, so check that the allocation runs, has the same owner, and has held a node of the job.
         """
         if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
             raise self._unusable("that is no job number")

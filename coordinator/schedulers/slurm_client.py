@@ -28,8 +28,8 @@ trap '' HUP TERM
 read -r finished || { kill -TERM 0; sleep 1; }
 for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
 """
-"""A shell script that cancels our request for nodes when we finish or die. Its process group holds only
-itself and salloc.
+"""A shell script that cancels our Slurm request for spare nodes when this process finishes or dies. Its
+process group holds only itself and salloc.
 """
 WITHOUT_SLURM = (
     "To bypass Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with `recover --spares` or `migrate --to`."

@@ -35,14 +35,16 @@ class SlurmJob:
     allocated: str
     """The allocated resources (TRES), such as `cpu=8,mem=1.50G,node=2`."""
     gres: str
-    """The generic resources requested per node, such as `gres:gpu:8`. The next three are per job, socket and
-    task.
+    """The generic resources (GRES) that the Slurm job requested per node, such as `gres:gpu:8`. The three
+    fields after this one hold those per job, per socket and per task.
     """
     per_job: str
     per_socket: str
     per_task: str
     sharing: str
-    """`NO` for a job that has whole nodes, by `--exclusive` or by its partition."""
+    """Whether the Slurm job may share its nodes, as squeue prints it: `NO` if it has whole nodes, by
+    `--exclusive` or by its partition.
+    """
     features: str
 
     @property
@@ -126,7 +128,9 @@ class SlurmNode:
         return self.has("down", "drain", "fail")
 
     def readiness(self, partition: str) -> tuple[bool, bool]:
-        """Return a sort key: idle nodes first, then those whose jobs the partition may be able to preempt."""
+        """Return a key that sorts nodes by how soon a job in `partition` could get them: idle nodes first,
+        then those that are also in a partition of lower priority, whose jobs may be preempted.
+        """
         return self.state != "idle", min(self.tiers.values()) >= self.tiers[partition]
 
 

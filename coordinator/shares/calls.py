@@ -14,8 +14,8 @@ from cw_snapshot.coordinator.shares.slots import SlotCounter, SlotLimit
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}
 _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
-"""The calls and `Ask` topics that are never limited. They are short, and a node that refused them would seem
-dead.
+"""The gRPC methods, and the kinds of question of the method `Ask`, that an agent serves without any limit for
+each owner. They are short, and a node that refused them would seem dead.
 """
 
 

@@ -1,8 +1,9 @@
 """Admission control for an agent's unix sockets: decides which connections get a process, and when.
 
 A connection is *queued* until it has sent something; that costs only a descriptor. It is *opening* while its
-process reads the request. That process then claims a slot of the request's kind, and keeps it until it ends.
-So requests of one kind never hold what another kind needs, although the agent itself reads none of them.
+process reads the request. That process then claims a slot, one of the limited places for requests of that
+kind (such as `take` or `stop`), and keeps it until it ends. So requests of one kind never use up the places
+of another kind, although the agent itself reads none of them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at 
 OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
 REQUEST_SECONDS = 30.0
 _CHANNEL = "CW_AGENT_SLOTS_FD"
-"""The environment variable with the descriptor on which a connection's process claims its slot."""
+"""The environment variable that names a descriptor to the agent. Over it, the process that serves a
+connection asks to be counted against the limit for its kind of request.
+"""
 _MESSAGE = 4096
 
 
@@ -51,12 +54,12 @@ def request_timeout_error() -> LimitError:
 
 
 def claim_slot(kind: str, owner: str | None = None) -> None:
-    """Claim a slot of the request's kind from the agent. Call it once, in the process that serves a
-    connection.
+    """Ask the agent for a slot: one of the limited places for concurrent requests of this kind. Call it once,
+    in the process that serves a connection.
 
     The slot is held until the process that the agent started ends.
 
-    :param owner: whose slot; None for the caller's.
+    :param owner: the owner against whose limit it counts; None for the connected caller.
     :raises LimitError: no slot is free.
     """
     if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
@@ -90,7 +93,9 @@ class _ClientConnection:
     client: socket.socket
     caller: str
     held: list[tuple[SlotLimit, str]] = field(default_factory=list)
-    """The slots that the connection holds. The last is that of its current stage."""
+    """The limits that this connection is counted against, each with the owner it is counted for. The last is
+    the limit of its current stage: queued, being read, or being served.
+    """
 
 
 class ConnectionServer:

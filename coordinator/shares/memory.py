@@ -17,8 +17,8 @@ from pathlib import Path
 
 _PREFIX = "memory."
 _NUMBER = 8
-"""The length in bytes of the claim at the start of a file. Owner and budgets follow as JSON, and never
-change.
+"""The length in bytes of the field at the start of a take's claim file that says how much buffer memory it
+claims. The take's owner and memory budgets follow as JSON, and never change.
 """
 
 
@@ -28,8 +28,8 @@ class MemoryClaim:
 
     owner: str
     budgets: Mapping[str, int]
-    """The budgets in bytes that the take found at its start: one for each of its memory cgroups and the
-    machine.
+    """How many bytes all takes together may use for buffers, as this take found at its start: one figure for
+    each of its memory cgroups, and one for the machine.
     """
     size: int
 
@@ -52,9 +52,10 @@ def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryCla
 
 
 class MemoryShare:
-    """One take's claim on the memory budget, held until :meth:`close` or the end of its process.
+    """One take's claim on the buffer memory that all takes of a machine share, held until :meth:`close` or
+    the end of its process.
 
-    :param folder: holds the claim files; only we may be able to write it.
+    :param folder: holds a file for each take's claim; no other user may be able to write it.
     :raises OSError: the folder's file system is full.
     """
 
@@ -72,9 +73,10 @@ class MemoryShare:
             raise
 
     def renew(self, held: int) -> int:
-        """Update the claim, and return the bytes that the take may use from now on. Never waits.
+        """Recompute this take's fair share of buffer memory, publish it to the other takes, and return the
+        bytes that it may use from now on. Never waits.
 
-        :param held: the most that the take can be using until it applies the new limit.
+        :param held: the most bytes that the take can be using until it applies the new limit.
         """
         allowed = self._allowance()
         if allowed > self._claimed:  # claim, then look again: of two that grow at once, one sees the other

@@ -1,4 +1,6 @@
-"""Count what each owner holds, and how often each asks."""
+"""Counters for an agent's limits on each owner: how many connections or calls it has at once, and how many
+requests it sends in a minute.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +14,19 @@ _MINUTE = 60.0
 
 @dataclass(frozen=True, slots=True)
 class SlotLimit:
-    """How many slots of one kind may be held at once. An owner who holds none always gets one."""
+    """A limit on how many connections or calls of one kind an agent serves at once; each holds one slot. An
+    owner who holds none always gets one.
+    """
 
     name: str
     each: int
     total: int | None = None
-    """The limit for all owners together; None for none."""
+    """How many connections or calls of this kind all owners together may have at once; None for no limit."""
     fix: str = "try again when one of them has ended."
 
 
 class SlotCounter:
-    """Counts the slots that each owner holds. Not thread-safe."""
+    """Counts each owner's concurrent connections or calls (slots) against their limits. Not thread-safe."""
 
     def __init__(self) -> None:
         self._held: Counter[tuple[SlotLimit, str]] = Counter()
@@ -33,7 +37,7 @@ class SlotCounter:
         return not held or (held < limit.each and (limit.total is None or self._totals[limit] < limit.total))
 
     def acquire(self, limit: SlotLimit, owner: str) -> None:
-        """Give the owner one more slot.
+        """Count one more concurrent connection or call for the owner.
 
         :raises LimitError: the owner's limit or the total limit is reached.
         """

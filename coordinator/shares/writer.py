@@ -1,4 +1,6 @@
-"""A writer whose buffers grow and shrink with its share of the machine's memory budget."""
+"""A writer of a take's pages whose buffers grow and shrink with its share of the memory that all takes on the
+machine may use.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,17 @@ RENEW_SECONDS = 0.2
 
 
 class MemorySharingWriter(TreeWriter):
-    """A `TreeWriter` that keeps its buffers within its memory share. Call :meth:`share` before the first
-    stream.
+    """A `TreeWriter` that keeps its buffers within its fair share of the memory that all takes on the machine
+    may use. Call :meth:`share` before writing anything.
     """
 
     _sharing: threading.Thread | None = None
 
     def share(self, owner: str, budgets: Mapping[str, int]) -> None:
-        """Keep within an owner's share of these budgets from now on."""
+        """From now on, keep this writer's buffers within the owner's fair share of the memory for all takes.
+
+        :param budgets: the bytes that all takes together may use, for each memory cgroup and for the machine.
+        """
         try:
             share = MemoryShare(work_folder.private_base_folder(), owner, budgets)
         except (OSError, work_folder.UnsafeTmpfsError):  # a take's preflight reports that; a copy can go on

@@ -61,9 +61,12 @@ class ContainerUnprotectableError(CwError):
 def admit(caller: StandbyClient) -> None:
     """Check that this node may start or restore the job that a standby asks for.
 
-    :raises ContainerHasJobError, JobIdTakenError, AgentAloneError, ContainerUnprotectableError: refused.
+    :raises ContainerHasJobError, ContainerJobIdTakenError: the container has another job, or the job id
+        another owner.
+    :raises StandaloneAgentError: the job has several containers, and this agent knows no other nodes.
+    :raises ContainerUnprotectableError: a job in this container could never be taken.
     :raises NameNotYoursError: the job's id lacks its owner's prefix.
-    :raises StartRefusedError: there are findings, and `strict_start` is set.
+    :raises StartRefusedError: there are preflight findings, and the setting `strict_start` is on.
     """
     job, owner = caller.job, caller.container.owner
     if (bound := caller.standbys.bind(caller.container.init, job)) != job:
@@ -98,7 +101,8 @@ def findings_of(caller: StandbyClient, standbys: Sequence[Standby]) -> list[Find
 def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
     """Refuse a job id under which only other owners have snapshots. The restore checks the owner again.
 
-    :raises JobIdTakenError: the id's snapshots are all other owners', and it is not named for this one.
+    :raises ContainerJobIdTakenError: the id's snapshots are all other owners', and the id does not begin with
+        the prefix of this container's owner.
     """
     job, owner = caller.job, caller.container.owner
     if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:

@@ -56,7 +56,7 @@ class StandbyClient:
         self.records, self.standbys = JobRecords(settings.state_dir), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
-        """The job store that has the record of this standby's tree."""
+        """The job records in the state directory that include the record of this standby's tree."""
 
     def log(self, text: str) -> None:
         """Write to the container's log."""
@@ -83,7 +83,9 @@ class StandbyClient:
         return to_record(self.job, found, strict=False)
 
     def own_tree(self) -> JobView | None:
-        """Return the tree that this standby process started or had restored, or None if it has none."""
+        """Return the tree that this standby process started, or that the agent restored for it; None if it
+        has none.
+        """
         view = self.store.find(self.job) if self.store.knows(self.job) else None
         ours = view and (view.record.standby, view.record.boot) == (self.key, procfs.boot_id())
         return view if ours else None

@@ -14,7 +14,8 @@ from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 def may_claim(container: Container, job: str) -> bool:
     """Return whether a container may claim an unused job id.
 
-    A user's sandbox follows the same rule as a user's `run`. All other containers were started by root.
+    In a sandbox that an ordinary user started, the id must begin with that user's prefix or end in the Slurm
+    job's number. All other containers were started by root, and need only avoid other owners' prefixes.
     """
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True

@@ -114,7 +114,9 @@ def _coordinate(caller: StandbyClient, deadline: float) -> None:
 
 
 def _gather(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
-    """Return the job's standbys, and the nodes that count as dead."""
+    """Return the waiting standby of each of the job's trees, from all nodes, and the unreachable nodes that
+    count as dead.
+    """
     waiting, silent = caller.standbys.waiting(caller.job), list[str]()
     caller.records.refuse_if_running(caller.job)
     if caller.settings.cluster is not None:
@@ -222,7 +224,8 @@ def _warn(caller: StandbyClient, findings: Sequence[dict[str, Any]]) -> None:
 def _variables(caller: StandbyClient, *, early: bool) -> dict[str, str]:
     """Return the job's environment, with the variables added that takes need.
 
-    :param early: as :attr:`Standby.connects_early`, for all trees.
+    :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
+        can set it, because ranks that differ in it hang.
     """
     variables = caller.environment | rseq.job_variables(caller.environment)
     if not caller.request.gpu:

@@ -14,7 +14,9 @@ from cw_snapshot.errors import ExitCode
 
 
 def handle_ended(caller: StandbyClient) -> None:
-    """Record the job's status, and tell the standby whether it was saved."""
+    """Record the exit status of a standby's job, and tell the standby whether the job ended because a take
+    saved and stopped it.
+    """
     if (view := caller.own_tree()) is None:
         return
     status, wait_status = Path(view.record.status), caller.request.number

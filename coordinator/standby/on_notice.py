@@ -60,8 +60,8 @@ def _take(caller: StandbyClient) -> None:
 
 
 def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
-    """Forward the notice to tree 0 and wait for its take. All containers may get a notice, but only one
-    takes.
+    """Forward a preemption notice to the standby of the job's first tree, and wait for the take that it
+    starts. All containers may get a notice, but only that one takes the job.
     """
     deadline, passed = time.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
     while _runs(caller):

@@ -19,7 +19,9 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.native import native_dir
 
 NODE = "CW_SNAPSHOT_AGENT_NODE"
-"""The environment variable that tells an attendant the name of its agent's node."""
+"""The environment variable that passes the node's name from the agent to the process that serves a standby's
+request.
+"""
 CONTAINER = SlotLimit("connections of a container", 8)
 _KINDS = {"begin": "starting containers", "notice": "notices", "ended": "ending containers"}
 LIMITS = SocketLimits(
@@ -43,10 +45,10 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
 
 
 def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
-    """Return the container's path to the current build of our libraries, and keep that build for this
-    standby.
+    """Return the path, inside the container, of the current version of our libraries for GPU jobs, and keep
+    that version from being deleted while this standby runs.
 
-    :param folder: where its container has the standby folder.
+    :param folder: where the container has mounted the agent's folder with cw-standby and those libraries.
     """
     builds = LibraryBuilds.mounted_at(builds_registry(settings.state_dir), folder, ContainerRoot(pid))
     # None: an earlier release's agent still runs, or the container has mounted single files.

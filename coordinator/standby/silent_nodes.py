@@ -10,10 +10,10 @@ from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 
 @dataclass(slots=True)
 class SilentNodes:
-    """Tracks how long unreachable nodes have shown no sign of life.
+    """Tracks for how long unreachable nodes have shown no sign of life, to decide when they count as dead.
 
-    That the scheduler has restarted the job counts as proof that such a node is dead, but not against a node
-    that shows a sign of life.
+    The scheduler's restart of the job is taken as proof that a completely silent node is dead. It is no proof
+    for a node that still responds to a probe.
 
     :param patience: for how many seconds a node must show no sign of life.
     """
@@ -24,11 +24,13 @@ class SilentNodes:
     def reasons_to_wait(
         self, signs: Mapping[str, ProbeResult], hosts: Collection[str], now: float
     ) -> list[str]:
-        """Return a reason to wait for each node that may still run the job.
+        """Return a reason to delay the restore for each node that may still run the job.
 
-        :param signs: the probe results of all nodes that don't answer and are not known to be off.
-        :param hosts: where the job is known to have run. Any other node without an agent is given time to
-            restart it, and no more: it must not hold up all jobs of the cluster.
+        :param signs: the result of probing the agent's port, for each node that doesn't answer and is not
+            known to be off.
+        :param hosts: the nodes where the job is known to have run. Any other node that refuses the connection
+            is waited for only long enough for its agent to restart: it must not hold up all jobs of the
+            cluster.
         """
         self._since = {
             node: self._since.get(node, now)
