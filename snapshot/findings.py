@@ -8,9 +8,11 @@ from enum import IntEnum
 from typing import Any
 
 NOT_RESTORABLE = "not-restorable"
-"""Code of the findings for which `take --stop` leaves the job alive."""
+"""The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
 _MAX_EVIDENCE = 3
-"""The most evidence shown for identical findings; 512 ranks would list 512 descriptors."""
+"""How many pieces of evidence are shown when identical findings are merged; 512 ranks would list 512
+descriptors.
+"""
 _NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
 """The codes of findings that healthy jobs have too. They are shown as notes, since nothing needs fixing."""
 

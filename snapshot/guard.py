@@ -80,7 +80,7 @@ class GuardTookOverError(CwError):
 
 
 _HEARTBEAT_SECONDS = 0.25
-"""Heartbeat interval in seconds; the guard waits four times as long."""
+"""Seconds between the heartbeats that tell the guard we are not hung; it waits four times as long for one."""
 
 
 class Guard:
@@ -145,7 +145,9 @@ class Guard:
         self._notify()
 
     def record_criu_table(self, criu_id: str) -> None:
-        """In a restore, record the id in the name of criu's nftables table."""
+        """In a restore, record the id in the name of the nftables table that blocks the job's connections, so
+        that the guard can delete the table.
+        """
         self._file.write(f"table {criu_id}\n")
         self._notify()
 
@@ -161,7 +163,9 @@ class Guard:
         self._file.write(f"stopped {pid}\n")
 
     def record_orphan(self, pid: int) -> None:
-        """Record a process of the tree that is a sibling of its root."""
+        """Record for the guard a job process whose parent has exited, and which is now a sibling of the
+        tree's root.
+        """
         self._file.write(f"orphan {pid}\n")
 
     def record_sockets(self, *sockets: int) -> None:
@@ -255,7 +259,7 @@ class Guard:
         return self._process is not None and self._process.poll() is None
 
     def close(self) -> None:
-        """Dismiss the guard; the work folder must have been removed."""
+        """Let the guard exit. The operation's work folder in /dev/shm must have been removed first."""
         self._file.close()
         if self._process is not None:
             assert self._process.stdin is not None and self._process.stdout is not None
@@ -289,8 +293,8 @@ def check_no_overlap(tree: Tree) -> None:
 
 
 def roots_of(folder: Path) -> list[int]:
-    """Return the root pids of an operation's trees, from its work folder; none if it belongs to another
-    container.
+    """Return the pids of the root processes that a take or restore has recorded in its work folder; none if
+    the operation runs in another container.
     """
     if in_other_pid_namespace(folder):
         return []
@@ -298,7 +302,7 @@ def roots_of(folder: Path) -> list[int]:
 
 
 def claim_tree(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[WorkFolder, Guard]:
-    """Register a take and start its guard.
+    """Register a take on this node, so that no other take touches the same processes, and start its guard.
 
     :raises TreeBusyError: another take is working on the tree.
     """
@@ -338,8 +342,8 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
 
 
 def stop_for_dump(tree: Tree, guard: Guard, limits: TakeLimits, times: PauseTimes, *, alone: bool) -> Tree:
-    """Stop the tree like :func:`stop_guarded`, at a moment when no data waits in a unix connection that it
-    has not accepted.
+    """Begin a pause: set the guard's deadlines, and stop the tree at a moment when no data waits in a unix
+    connection that it has not accepted. criu could not dump that data.
     """
     return backlog.stop(
         tree,

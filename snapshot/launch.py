@@ -36,7 +36,9 @@ from cw_snapshot.snapshot.output import disk_reserve
 from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 OFFERED_STDIO = 100
-"""Descriptors 100-102 of a restorer are stdin, stdout and stderr for criu's inherit_fd."""
+"""The first of three descriptors (100-102) at which a restoring criu finds the job's new stdin, stdout and
+stderr, for its option inherit_fd.
+"""
 
 _CRIU_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "XDG_RUNTIME_DIR": "/run", **NO_BREAKPOINTS}
 
@@ -112,7 +114,7 @@ class LaunchedTree:
     """The cw-init and the command of a tree that was started."""
 
     init: int
-    """The pid of its cw-init, in our pid namespace."""
+    """The pid of the tree's cw-init, in our pid namespace."""
     init_starttime: int
     command: int
     """Pid of the job root (or of criu) inside its pid namespace."""
@@ -208,11 +210,12 @@ def start_restorer(
 ) -> tuple[LaunchedTree, CriuSession, int]:
     """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
 
-    :param folder: the images, in a work folder.
+    :param folder: the folder of criu's images.
     :param last_pid: criu and its helpers take the pids after this one.
     :param until: as in :func:`launch_job`.
-    :param steps: descriptor of the table by which the tasks remap staged memory.
-    :param container: descriptors of the container to restore into, by cw-init's options.
+    :param steps: descriptor of the table that tells the restored tasks where to mremap the pages that we
+        loaded into criu ahead of time.
+    :param container: descriptors of the container to restore into, by the cw-init option that takes each.
     :param owner: the uid that gets the tree's new session keyring.
     :param inherited: as in :func:`launch_job`.
     :returns: the tree, the session with criu, and criu's descriptor of `folder`.
@@ -293,8 +296,8 @@ def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree
 
 
 def _outputs(command: str, status: Path, log: Path) -> list[str]:
-    """Return cw-init's options for its log and status files. It follows no symbolic link, so the
-    administrator's links are resolved here.
+    """Return cw-init's options that name the job's log and exit status files. cw-init follows no symbolic
+    link, so the administrator's links are resolved here.
     """
     try:
         status, log = _resolved(status), _resolved(log)

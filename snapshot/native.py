@@ -29,7 +29,7 @@ def program(name: str) -> str:
 
 
 def plugin_dir() -> Path:
-    """Return the folder that holds the criu plugin and nothing else."""
+    """Return the folder that holds our criu plugin, which makes the shadows, and nothing else."""
     return native_dir() / "criu-plugins"
 
 
@@ -39,12 +39,16 @@ def plugin_path() -> Path:
 
 
 def remap_library() -> Path:
-    """Return the library that is preloaded into a restoring criu to stage and remap pages."""
+    """Return the library that is preloaded into a restoring criu, so that the job's pages can be loaded into
+    criu early and then moved into the restored tasks with mremap.
+    """
     return native_dir() / "cw_adopt.so"
 
 
 def orphans_library() -> Path:
-    """Return the library that makes a restoring criu give a job's orphans back to init."""
+    """Return the library that makes a restoring criu reparent to init those processes of a job whose parent
+    had exited.
+    """
     return native_dir() / "cw_orphans.so"
 
 
@@ -61,12 +65,16 @@ def outside_library() -> Path:
 
 
 def inside_library() -> Path:
-    """Return the library that leads a restoring criu into a container: preloaded, and its only plugin."""
+    """Return the library that makes a restoring criu enter the target container. It is preloaded, and is also
+    that criu's only plugin.
+    """
     return native_dir() / "criu-inside" / "cw_inside.so"
 
 
 def net_plugin() -> Path:
-    """Return the NCCL net plugin that survives dead links."""
+    """Return the path of our NCCL net plugin, which keeps a job's connections working when a network link
+    fails.
+    """
     return native_dir() / "libnccl-net-cwsnap.so"
 
 
@@ -83,13 +91,17 @@ def nccl_library() -> Path:
 
 
 def bundle_dir() -> Path:
-    """Return the folder of our own criu. `CW_SNAPSHOT_CRIU_BUNDLE` names another one."""
+    """Return the folder of the criu build that ships with cw-snapshot. `CW_SNAPSHOT_CRIU_BUNDLE` names
+    another one.
+    """
     override = os.environ.get("CW_SNAPSHOT_CRIU_BUNDLE")
     return Path(override).expanduser() if override else Path(sys.prefix) / "lib" / "cw-snapshot" / "criu"
 
 
 def loader_in(folder: Path) -> Path:
-    """Return the ld.so of a folder like :func:`bundle_dir`. The libraries are beside it."""
+    """Return the dynamic loader (ld.so) in the folder of a criu build that we ship. criu's libraries are
+    beside it.
+    """
     machine = os.uname().machine
     name = "ld-linux-aarch64.so.1" if machine == "aarch64" else "ld-linux-x86-64.so.2"
     return folder / "usr/lib" / f"{machine}-linux-gnu" / name
@@ -114,7 +126,9 @@ def tool(name: str, path: str | None = None) -> str:
 
 
 def with_library(library: str, command: list[str]) -> list[str]:
-    """Return `command`, changed to run with our criu's libraries if this machine lacks `library`."""
+    """Return `command`, changed to use the shared libraries that ship with our criu if this machine lacks
+    `library`.
+    """
     try:
         ctypes.CDLL(library)
     except OSError:

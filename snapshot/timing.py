@@ -30,7 +30,9 @@ class TakeLimits:
     skeleton: timedelta
     shadow: timedelta
     hold: timedelta
-    """Longest time for which tasks are held when their pages must be read directly."""
+    """The longest time for which criu keeps the tasks stopped while we copy the pages of processes that got
+    no shadow.
+    """
     give_up: timedelta
     """How long criu may take to abort cleanly before it is killed."""
     pause: timedelta | None
@@ -38,7 +40,7 @@ class TakeLimits:
     resume anyway.
     """
     gpu_seconds_per_byte: float = 0.0
-    """The round-trip time of GPU memory to the host, measured in earlier takes."""
+    """Seconds to copy one byte of GPU memory to the host and back, as measured in earlier takes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,9 @@ class PauseTimes:
     frozen: float = 0.0
     dumped: float = 0.0
     read: float = 0.0
-    """When the files and mappings that must be read during the pause had been read."""
+    """Seconds into the pause at which we had read those of the job's files and mappings that can't wait until
+    it resumes.
+    """
     shadowed: float = 0.0
     went: float = 0.0
 

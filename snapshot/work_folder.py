@@ -22,7 +22,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 
 PARENT = Path("/dev/shm")
-"""A tmpfs on every Linux; images are written to it during the pause."""
+"""The folder below which takes and restores keep their temporary files. It is a tmpfs on every Linux, which
+matters because criu's images are written during the pause.
+"""
 _PREFIX = "cw-snapshot."
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
@@ -44,8 +46,8 @@ class UnsafeTmpfsError(CwError):
 
 
 def why_unsafe() -> str | None:
-    """Return why others can rename our entries in the tmpfs (inode(7), the sticky bit); None if
-    they can't.
+    """Return why other users could rename our folders in /dev/shm (inode(7), the sticky bit); None if they
+    can't.
     """
     seen = PARENT.stat()
     if seen.st_uid not in (0, os.geteuid()):
@@ -85,8 +87,8 @@ def _base_folder_name() -> str:
 
 
 def _base_folders() -> list[Path]:
-    """Return our base folders, usually just one. Commands that find the usual name taken at the same moment
-    each create their own.
+    """Return our private folders in /dev/shm that hold the work folders of operations; usually just one.
+    Commands that find the usual name taken at the same moment each create their own.
     """
     return _ours_in(PARENT, _base_folder_name(), _OTHERS_ANY)
 
@@ -222,7 +224,9 @@ def lock_if_abandoned(path: Path) -> Iterator[bool]:
 
 
 def _guard_is_alive(path: Path) -> bool:
-    """Return whether the guard is alive. It takes the lock only a moment after its command has died."""
+    """Return whether the guard of a work folder's operation is alive. The folder's lock can't tell: the guard
+    takes it only a moment after the operation's process has died.
+    """
     for line in read_guard_file(path):
         if line.startswith("guard "):
             _, pid, start = line.split()

@@ -17,10 +17,10 @@ from cw_snapshot.snapshot.kernel.access import lsm
 from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRights
 
 _STRICT, _FILTER, _TSYNC = 1, 2, 1
-"""linux/seccomp.h: two modes and a flag."""
+"""seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h)."""
 _WORD = 32
 _INET_SOCKET = 4
-"""criu/images/fdinfo.proto, fd_types."""
+"""The type number of an IPv4 or IPv6 socket in criu's images (criu/images/fdinfo.proto, fd_types)."""
 
 
 def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
@@ -76,7 +76,8 @@ def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> li
 def tighten(
     folder: Path, given: ProcessRights, filters: Sequence[bytes], label: lsm.SecurityLabel | None
 ) -> None:
-    """Edit the images so that every thread is as confined as the placeholder.
+    """Edit criu's images so that every thread is as confined as the process that waits in the new container
+    (the placeholder).
 
     :param filters: the placeholder's seccomp programs, oldest first. They are added to those that a thread
         has.

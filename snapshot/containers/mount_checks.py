@@ -40,7 +40,9 @@ _SYSTEM = (
     *(f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "sbin", "lib", "lib64")),
     *(f"/etc/{name}" for name in ("ld.so.cache", "ld.so.preload", "nsswitch.conf", "alternatives", "criu")),
 )
-"""The system's programs and libraries, and the files that say which of them are loaded."""
+"""The paths of the system's programs and libraries, and of the files that say which of them are loaded. A
+job's mount namespace must not replace them, since criu runs there as root.
+"""
 
 
 def container_mount_problem(pid: int, description: str) -> tuple[str, str] | None:
@@ -58,9 +60,9 @@ def container_mount_problem(pid: int, description: str) -> tuple[str, str] | Non
 
 
 def has_container_root(init: int, root: Root) -> bool:
-    """Return whether a restore's cw-init has the root folder that we checked.
+    """Return whether a restore's cw-init has the container's root folder that we checked earlier.
 
-    A sandbox's user could change the mounts until cw-init had copied them.
+    The user of a rootless container could change the mounts until cw-init had copied them.
     """
     return not _has_nodes_root(init) and (PROC / str(init) / "root").samefile(root)
 
@@ -92,9 +94,11 @@ def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
 def check_volumes(
     recorded: Mapping[str, Any], held: Collection[str], now: Container, root: Root
 ) -> Iterator[Finding]:
-    """Yield a refusal for each missing volume in which the job holds something, and a warning for each other.
+    """Yield a finding for each volume of the job's old container that the new one lacks: a refusal if the job
+    uses a path in it, else a warning.
 
-    :param then: the metadata's `container`. Older snapshots count some of the runtime's mounts as volumes.
+    :param then: what the snapshot records about the old container. Older snapshots count some of the
+        runtime's mounts as volumes.
     """
     mounted = {_resolve_mount_point(volume.destination, root) for volume in now.volumes}
     volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in recorded["volumes"]}
@@ -125,7 +129,9 @@ def _resolve_mount_point(destination: str, root: Root) -> str:
 
 
 def why_untrusted(pid: int) -> str | None:
-    """Return why criu must not run as root in the namespaces of a host's job; None if it may."""
+    """Return why criu must not run as root in the namespaces of a job that runs in no container; None if it
+    may.
+    """
     try:
         users, mounts = UserNamespace(pid), MountNamespace(pid)
         return users.why_untrusted() or mounts.why_untrusted()
@@ -134,7 +140,7 @@ def why_untrusted(pid: int) -> str | None:
 
 
 def untrusted_namespace_finding(pid: int, why: str) -> Finding:
-    """Return the refusal of a job whose namespaces we don't enter."""
+    """Return the refusal of a job in whose namespaces it would be unsafe to run criu as root."""
     return Finding(
         "container",
         Severity.REFUSAL,
@@ -146,7 +152,9 @@ def untrusted_namespace_finding(pid: int, why: str) -> Finding:
 
 
 def check_own_mounts(pid: int) -> Iterator[Finding]:
-    """Yield a refusal if a host's job has a mount namespace that neither we nor its parent have."""
+    """Yield a refusal if a job that runs in no container has a mount namespace that neither we nor its parent
+    have.
+    """
     parent = procfs.read_stat(pid).ppid
     others = {procfs.namespace(os.getpid(), "mnt")}
     with suppress(procfs.ProcessGoneError, PermissionError):  # a parent that we can't read is ignored
@@ -169,7 +177,9 @@ class MountNamespace(Namespace):
         super().__init__(pid, "mnt")
 
     def why_untrusted(self) -> str | None:
-        """Return why root must not run programs in it; None if it may. What can't be checked is untrusted."""
+        """Return why root must not run programs in this mount namespace; None if it may. What can't be
+        checked is untrusted.
+        """
         if self.is_ours:
             return None
         try:
@@ -214,8 +224,8 @@ def _close_later(opened: ExitStack, fd: int) -> int:
 
 
 def _paths_to_compare(mounts: Iterable[Mount]) -> list[str]:
-    """Return what criu may execute or load, the folders that lead there, and the mounts within; parents
-    first.
+    """Return the paths that must be the same in a job's mount namespace as in ours: what criu may execute or
+    load, the folders that lead there, and the mounts within. Parents come first.
     """
     criu = find_criu()
     places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}

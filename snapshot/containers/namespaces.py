@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 
 REQUIRED_PRIVILEGES = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
-"""What a container needs for cw-snapshot to work inside."""
+"""The privileges that a container needs for cw-snapshot to work inside it, worded for error messages."""
 
 _NS_GET_OWNER_UID = 0xB704
 """The ioctl that returns the uid of a user namespace's creator (ioctl_nsfs(2))."""
@@ -54,8 +54,8 @@ def root_identity() -> str:
 def root_of(pid: int, container: Container) -> ContainerRoot:
     """Open the root folder of a container's process.
 
-    A sandbox's files are accessed as its user, who has chosen its mounts even if the process is in our user
-    namespace: after a restore, or with a setuid runtime.
+    The files of a container that an ordinary user made are accessed as that user, who has chosen its mounts
+    even if the process is in our user namespace: after a restore, or with a setuid runtime.
     """
     root = ContainerRoot(pid, container.upper)
     if container.runtime == SANDBOX and (user := rights.of_process(pid)).uid:

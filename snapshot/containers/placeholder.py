@@ -7,12 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Placeholder:
-    """A container's pid 1, or a cw-standby. The restored job gets its namespaces, cgroups and stdio, has no
-    more rights than it has, and dies with it."""
+    """The process that waits in a new container for a job to be restored into it: the container's pid 1, or a
+    cw-standby. The restored job gets its namespaces, cgroups and stdio, has no more rights than it has, and
+    dies with it.
+    """
 
     pid: int
     starttime: int
     tether: int = -1
-    """The placeholder's descriptor of its socket to cw-init (criu_cow_c/init_container.h); -1 if it
-    has none.
+    """The number of the descriptor by which the process that waits in the container is connected to the
+    restored job's cw-init (criu_cow_c/init_container.h); -1 if it has none.
     """

@@ -18,7 +18,9 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.runtimes import bundles
 
 PTRACE_CODE = "container-ptrace"
-"""The code of the refusal that the setting `trusted_owners` lifts."""
+"""The finding code that refuses a container with CAP_SYS_PTRACE, which could take over criu. The setting
+`trusted_owners` lifts this refusal.
+"""
 _OWN_IDS = (
     "run it with your own uid and no capabilities (pyxis: --no-container-remap-root; Apptainer: without "
     "--fakeroot), or in a container without a user namespace"
@@ -28,7 +30,7 @@ _SYSV = {"sem": "semaphore set", "msg": "message queue", "shm": "shared memory s
 
 def hard_refusals(pid: int) -> list[Finding]:
     """Return the refusals about a process's container that not even `--force` overrides. The process is a
-    job's root or a placeholder.
+    job's root or waits in a new container for a job to be restored into it.
 
     :raises OSError, ProcessGoneError: the process has exited.
     """
@@ -65,8 +67,8 @@ def _id_mapping_problem(pid: int) -> str:
 
 
 def can_trace_us(pid: int) -> bool:
-    """Return whether a container could take over the criu and cw-init that join the pid namespace of its
-    process.
+    """Return whether a process's container has CAP_SYS_PTRACE, with which it could take over the criu and
+    cw-init that join its pid namespace.
 
     We also read the runtime's configuration, because that process may have dropped a capability that others
     in the container still have.

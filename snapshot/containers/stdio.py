@@ -1,7 +1,7 @@
 """A container's standard streams, which its runtime opens outside: pipes, fifos, log files, /dev/null.
 
 criu can't look up a file on another namespace's mount, so a take declares these external. A restore puts the
-placeholder's descriptors in their place.
+new container's streams in their place.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 NULL = 3
-"""The stream number that stands for /dev/null."""
+"""The value that stands for /dev/null where 0, 1 and 2 stand for a container's stdin, stdout and stderr."""
 _NULL_DEVICE = os.makedev(1, 3)
 _GONE = (procfs.ProcessGoneError, OSError)
 
@@ -31,7 +31,9 @@ class ContainerStdio:
     """The pipes and files that a tree has open from outside its container."""
 
     streams: dict[str, int] = field(default_factory=dict)
-    """0, 1, 2 or :data:`NULL`, by criu's name for the pipe or file."""
+    """Which standard stream (0, 1, 2, or :data:`NULL` for /dev/null) each pipe or file from outside the
+    container is, by criu's name for it.
+    """
     findings: list[Finding] = field(default_factory=list)
 
     @property
@@ -41,7 +43,9 @@ class ContainerStdio:
 
 
 def find_streams(tree: Tree, init: int) -> ContainerStdio:
-    """Find the streams of a running tree. `init` is the container's first process."""
+    """Find the pipes and files that a running tree has open from outside its container, such as its stdout.
+    `init` is the container's first process.
+    """
     found, table = ContainerStdio(), b""
     with suppress(*_GONE):
         table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
@@ -88,8 +92,8 @@ def _external_descriptors(
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
-    """Edit the images so that criu inherits the new container's streams. Return the stream number for each
-    `inherit_fd` key.
+    """Edit criu's images so that the job inherits the new container's stdin, stdout and stderr. Return which
+    of these (0, 1, 2) goes to each of criu's `inherit_fd` keys.
 
     criu would open an inherited pipe anew, as root and with the image's flags (criu/pipes.c, open_pipe). That
     fails for a socket, and would make a file writable that the placeholder may only read.

@@ -21,11 +21,14 @@ _WRITE_TRIES = 3
 _PROC_READ_TRIES = 5
 _PROC_READS = 100
 _MOST_OF_A_FORK = 0.2
-"""A fork without the pages takes 4 to 8 % of the time of one with them. Anything more is interference."""
+"""The largest share of a timed fork that we count as fixed cost, and not as the cost of its test pages. A
+fork without the pages takes 4 to 8 % of the time of one with them; much more is interference.
+"""
 
 
 def measure() -> Calibration:
-    """Measure and return this machine's calibration.
+    """Measure and return this machine's speed at forking, writing to memory and reading /proc, from which
+    pauses are predicted.
 
     :raises OSError: no process can be started, or no memory is left for it.
     """
@@ -45,7 +48,9 @@ def measure() -> Calibration:
 
 
 def page_seconds(empty: float, filled: float) -> float:
-    """Return the fork time per page, from the seconds of one fork without the pages and one with them."""
+    """Return the seconds that a fork takes per page, from the times of one fork without the test pages and
+    one with them.
+    """
     return (filled - min(empty, _MOST_OF_A_FORK * filled)) / (_FORK_BYTES // PAGE_SIZE)
 
 

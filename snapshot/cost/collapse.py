@@ -38,9 +38,11 @@ _PROCESS_MADVISE = 440
 _MADV_COLLAPSE = 25
 _PAGES = HUGE_BYTES // PAGE_SIZE
 LEAST_PAGES = _PAGES * 3 // 4
-"""The fewest pages a range must have, so that collapsing grows it by at most a third."""
+"""The fewest small pages that a 2 MiB range must have to be turned into a huge page, so that it grows by at
+most a third.
+"""
 SECONDS_OF_RANGE = 0.0053
-"""The time to collapse one range. Measured: 2 GiB took 5.5 s."""
+"""The seconds that turning one 2 MiB range into a huge page takes. Measured: 2 GiB took 5.5 s."""
 
 
 class _IoVec(ctypes.Structure):
@@ -49,16 +51,18 @@ class _IoVec(ctypes.Structure):
 
 @dataclass(frozen=True, slots=True)
 class CollapseCandidate:
-    """An aligned range of 2 MiB that is worth a huge page."""
+    """An aligned 2 MiB range of a process's memory that has enough small pages to be worth turning into a
+    huge page.
+    """
 
     pid: int
     start: int
     pages: int
-    """How many of the 512 pages are exclusive to the process."""
+    """How many of the range's 512 small pages are present, and not shared with another process."""
 
     @property
     def growth_bytes(self) -> int:
-        """Memory that the collapse costs at most."""
+        """The most memory that turning this range into a huge page adds."""
         return (_PAGES - self.pages) * PAGE_SIZE
 
 
@@ -69,16 +73,16 @@ class CollapseResult:
     candidates: int = 0
     """How many ranges of 2 MiB were worth collapsing."""
     collapsed: int = 0
-    """How many of them are huge pages now."""
+    """How many ranges of 2 MiB were turned into huge pages."""
     growth_bytes: int = 0
-    """The most memory that the collapse has cost."""
+    """The most memory that the new huge pages have added to the job."""
     failed: Counter[str] = field(default_factory=Counter)
     """Ranges that the kernel refused, by the name of the error: EINVAL where the job forbids huge
     pages, EAGAIN for pages that are in use or pinned, ENOMEM where no huge page is free."""
     stopped: str = ""
     """Why the collapse stopped early; empty if it tried every candidate."""
     seconds: float = 0.0
-    """CPU seconds on one core; an estimate before the collapse."""
+    """The CPU seconds that making the huge pages took on one core; in a plan, an estimate."""
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -92,7 +96,9 @@ class CollapseResult:
 
 
 def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
-    """Return the aligned ranges inside a mapping of which at least 3/4 are in `runs`."""
+    """Return the aligned 2 MiB ranges inside a mapping that have at least 3/4 of their pages in `runs`, the
+    spans of pages that the process has.
+    """
     pages: Counter[int] = Counter()
     for begin, size in runs:
         at = begin
@@ -109,14 +115,16 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
 
 
 def planned(candidates: Sequence[CollapseCandidate]) -> CollapseResult:
-    """Return the result that collapsing all candidates would have at most."""
+    """Predict the result of turning all candidate ranges into huge pages, if none fails."""
     growth = sum(c.growth_bytes for c in candidates)
     count = len(candidates)
     return CollapseResult(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
 
 
 def find(tree: Tree) -> list[CollapseCandidate]:
-    """Find the ranges of a running tree that are worth collapsing. Takes 10 ms per GiB."""
+    """Find the 2 MiB ranges of a running tree's memory that are worth turning into huge pages. Takes 10 ms
+    per GiB.
+    """
     found: list[CollapseCandidate] = []
     for member in tree.living:
         with suppress(ProcessGoneError, PermissionError):
@@ -162,7 +170,7 @@ def collapse(
     limit: timedelta,
     one: Callable[[int, int], int] = _collapse_range,
 ) -> CollapseResult:
-    """Collapse the candidates until all are done, or time or headroom runs out.
+    """Turn the candidate 2 MiB ranges into huge pages, until all are done, or time or spare memory runs out.
 
     :param headroom: bytes by which the job may grow.
     :param one: collapses the range at an address of a process (pidfd); tests replace it.

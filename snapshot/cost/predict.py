@@ -12,9 +12,13 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 _BASE_SECONDS = 0.0075
-"""The fixed cost of a pause: criu freezes and exits (4 ms), and we inspect its images and the files."""
+"""The fixed seconds of every pause: criu freezes the job and exits (4 ms), and we inspect its images and the
+job's files.
+"""
 _PROCESS_SECONDS = 0.0023
-"""The cost of each process: criu's parasite and image files, and the calls that make its shadow."""
+"""The seconds that each process adds to a pause: criu's injected parasite code and image files, and the calls
+that make its shadow.
+"""
 _THREAD_SECONDS = 0.00023
 """The cost of stopping, seizing and dumping one more thread."""
 _DESCRIPTOR_SECONDS = 0.000026
@@ -24,14 +28,18 @@ _CONNECTION_SECONDS = 0.00025
 _MAPPING_SECONDS = 0.000005
 """The cost of each mapping, which criu parses and dumps, and the fork duplicates."""
 _BUSY = 0.7
-"""How much a job that keeps all CPUs busy lengthens the pause, by evicting the kernel and criu from the
-caches: DDP jobs of 9 processes paused 1.7 times as long as idle processes of that shape.
+"""The fraction by which a job that keeps all CPUs busy lengthens the pause, by evicting the kernel and criu
+from the CPU caches: DDP jobs of 9 processes paused 1.7 times as long as idle processes of that shape.
 """
 _ENTRY_SECONDS_PER_BYTE = 0.002 / (1 << 30)
-"""Without PAGEMAP_SCAN, criu checks every page of every private mapping, even one that is only reserved. The
-mask reports the pages as absent but does not reduce their number."""
+"""The seconds that each byte of private address space adds to a pause on kernels without PAGEMAP_SCAN. There
+criu checks every page, even of a mapping that is only reserved. Our library in criu reports the pages as
+absent, but does not reduce their number.
+"""
 _COLD_TABLES = 1.4
-"""The slowdown of a large job's fork, whose page tables are not cached like those of the calibration."""
+"""The factor by which a large job's fork is slower per page than the small fork that we time on this machine,
+whose page tables are in the CPU caches.
+"""
 _HUGE_PAGE_PAGES = 18
 """A huge page costs a fork as much as this many small ones: one entry, and the page table that is kept for
 splitting it (mm/huge_memory.c, copy_huge_pmd). 1 GiB: 1 to 2 ms."""
@@ -40,15 +48,18 @@ _PINNED_COPIES = 3
 (mm/memory.c, copy_present_page), and splits huge ones first: 1 GiB took 1013 ms.
 """
 _SHARED_COPIES = 1.7
-"""The relative cost of a byte of shared memory, which criu reads through a mapping of its own and writes to
-its images.
+"""The time that a byte of shared memory adds to a pause, relative to writing a byte to a file in memory. criu
+reads it through a mapping of its own and writes it to its images.
 """
 _CARRIED_COPIES = 1.5
-"""The relative cost of a byte that we copy in the pause: files on a tmpfs, and private pages of hugetlbfs."""
+"""The time for a byte that we copy in the pause (files on a tmpfs, private pages of hugetlbfs), relative to
+writing a byte to a file in memory.
+"""
 
 _GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
-"""Round trip to the host, used until a take has measured it. Users report 1 to 5 and 2 to 11 GB/s
-(NVIDIA/cuda-checkpoint#29 and others)."""
+"""The assumed seconds to copy a byte of GPU memory to the host and back, until a take has measured it. Users
+report 1 to 5 and 2 to 11 GB/s (NVIDIA/cuda-checkpoint#29 and others).
+"""
 
 _MiB = 1 << 20
 
@@ -66,11 +77,15 @@ class Calibration:
     cores: int = 1
     """How many processes can fork at the same time."""
     measured: bool = False
-    """False if these are the constants above, from the model's reference machine."""
+    """Whether these speeds were measured on this machine. If not, they are those of the machine on which the
+    pause model was fitted.
+    """
 
     @property
     def factor(self) -> float:
-        """The time of a kernel query relative to the reference machine. It scales everything but copying."""
+        """How much longer a read of /proc takes here than on the machine on which the pause model was fitted.
+        It scales every cost of a pause but copying.
+        """
         return self.look_seconds / Calibration().look_seconds
 
 
@@ -95,7 +110,9 @@ class ForkSize:
         )
 
     def collapsed(self, ranges: int, small_pages: int) -> ForkSize:
-        """Return the size after replacing the given number of small pages with huge pages."""
+        """Return what the fork would have to copy if `small_pages` small pages were replaced with `ranges`
+        huge pages.
+        """
         small = max(0, self.small_pages - small_pages)
         return replace(self, small_pages=small, huge_pages=self.huge_pages + ranges)
 
@@ -111,26 +128,34 @@ class TreeSize:
     """Connected TCP sockets."""
     mappings: int
     forks: tuple[ForkSize, ...]
-    """The size of each process's fork."""
+    """For each process, the pages that forking its shadow has to deal with."""
     private_bytes: int
     """Private memory; what forked processes still share counts once."""
     shared_bytes: int
     """Shared memory and deleted files, which criu copies during the pause; each object once."""
     carried_bytes: int
-    """What we copy in the pause: writable files on a tmpfs or within `carry_size`, private huge pages."""
+    """The bytes that we copy ourselves in the pause: writable files that are on a tmpfs or within the setting
+    `carry_size`, and private pages of hugetlbfs.
+    """
     reserved_bytes: int = 0
-    """Private mappings, present or not, on a kernel without PAGEMAP_SCAN; else 0."""
+    """The size of all private mappings, present or not, on a kernel without PAGEMAP_SCAN, where criu checks
+    each of their pages; else 0.
+    """
     queues: int = 0
     """Descriptors of pipes and sockets, whose content criu writes into its images."""
     busy: float = 0.0
     """Share of the CPUs that the job uses, 0 to 1."""
     gpu_bytes: int = 0
-    """The job's GPU memory. At dump time it is private memory."""
+    """The bytes of the job's GPU memory. The driver moves them into the processes' private memory before the
+    dump.
+    """
     page_table_bytes: int = 0
     """VmPTE of all processes. Reported, but not part of the model: shared memory and huge pages have tables
     too, which a fork does not copy (mm/memory.c, vma_needs_copy) or that are empty."""
     read_in_pause_bytes: int = 0
-    """Pages that are stored before the job resumes, because their shadows might outgrow a limit."""
+    """The bytes of memory that are stored before the job resumes, because the shadows might otherwise exceed
+    its cgroup's memory limit.
+    """
     library_bytes: int = 0
     """Mapped libraries, which are copied after the pause."""
 
@@ -163,7 +188,9 @@ class PauseParts:
     shared: float
     carried: float
     reserved: float = 0.0
-    """criu's check of every possible page, on kernels before 6.7."""
+    """The seconds that criu spends checking every page of the job's private mappings, present or not, on
+    kernels before 6.7.
+    """
     gpus: float = 0.0
     """Copying GPU memory to the host and back. --max-pause does not bound it."""
     nccl: float = 0.0
@@ -171,7 +198,9 @@ class PauseParts:
     does not bound it either.
     """
     pages: float = 0.0
-    """Storing the pages that are read before the job resumes (:attr:`TreeSize.read_in_pause_bytes`)."""
+    """The seconds spent storing pages before the job resumes, where the shadows might otherwise exceed its
+    memory limit.
+    """
 
     @property
     def total(self) -> float:
@@ -183,12 +212,14 @@ class PauseParts:
 
 @dataclass(frozen=True, slots=True)
 class MeasuredRates:
-    """Rates measured in earlier takes, or defaults if there were none."""
+    """The speeds and ratios that earlier takes have measured, for predicting the next one; defaults if there
+    were none.
+    """
 
     bytes_per_second: float
     """Bytes read and stored per second, from the end of the pause to the commit."""
     source: str
-    """Where that rate comes from, worded for the user."""
+    """Where the figure for the speed of storing comes from, worded for the user."""
     stored_share: float | None = None
     """The ratio of stored to read bytes; None if no earlier take measured it."""
     pause_factor: float = 1.0
@@ -196,7 +227,9 @@ class MeasuredRates:
     gpu_seconds_per_byte: float = _GPU_SECONDS_PER_BYTE
     """The time to copy a byte of GPU memory to the host and back."""
     nccl_seconds: float = 0.0
-    """What NCCL added to this job's pauses; unknown before its first."""
+    """The seconds that quiescing NCCL and recreating its communicators added to this job's earlier pauses;
+    unknown before its first take.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +264,9 @@ class Prediction:
 
     @property
     def stored_bytes(self) -> int | None:
-        """An estimate from the share that earlier takes of the job stored; None without them."""
+        """The bytes that the take is expected to store, from the ratio of stored to read bytes in earlier
+        takes of the job; None without any.
+        """
         share = self.rates.stored_share
         return None if share is None else round(share * self.read_bytes)
 
@@ -263,7 +298,9 @@ class Prediction:
 
 
 _BEFORE_AND_AFTER_SECONDS = 0.1
-"""Time of a take outside the pause and the pages: preflight, starting criu, the commit."""
+"""The seconds that a take needs besides pausing the job and storing its pages: preflight, starting criu, the
+commit.
+"""
 _BEFORE_AND_AFTER_OF_PROCESS = 0.015
 
 

@@ -40,7 +40,9 @@ Identity = tuple[int, int]
 
 @dataclass(slots=True)
 class _TreeTotals:
-    """Totals over the processes inspected so far."""
+    """The running totals of memory and other sizes over those processes of a tree that have been inspected so
+    far.
+    """
 
     processes: int = 0
     threads: int = 0
@@ -50,7 +52,7 @@ class _TreeTotals:
     page_table_bytes: int = 0
     reserved_bytes: int = 0
     private_bytes: int = 0
-    """Summed per process, including the pages they share."""
+    """The private memory of all processes. A page that several share after a fork counts once for each."""
     hugetlb_bytes: int = 0
     forks: list[ForkSize] = field(default_factory=list)
     sockets: set[int] = field(default_factory=set)
@@ -61,7 +63,8 @@ class _TreeTotals:
 
 
 def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
-    """Inspect a running tree. Processes that exit meanwhile are left out.
+    """Measure the sizes of a running tree that determine the cost of a take. Processes that exit meanwhile
+    are left out.
 
     :param library_bytes: the budget for copies of mapped libraries.
     """

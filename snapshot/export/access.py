@@ -23,7 +23,9 @@ _PATHS_A_LINE = 256
 def lines(
     metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
 ) -> Iterator[str]:
-    """Yield the script's calls of `may` and `may_make`; none if root owns the job."""
+    """Yield the lines of an export's `restore.sh` that check whether the job's owner may open (`may`) and
+    create (`may_make`) the job's files; none if root owns the job.
+    """
     if not owner:
         return
     # An older snapshot names no log; it is the root's output.

@@ -63,7 +63,9 @@ class CriuExport:
             for f in files
             if f.path in copies and original_path(f) != f.path
         ]
-        """The libraries that an earlier restore gave to the job. No machine has them."""
+        """The copies of shared libraries that an earlier restore gave the job in place of the machine's own.
+        No machine has them at their paths.
+        """
         self._files = [f for f in files if f.id not in {old.id for old in self._old}]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
@@ -95,14 +97,16 @@ class CriuExport:
         return {name: FileSink(path, streams[name]) for name, path in places.items()}
 
     def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
-        """Return a sink for the pages of a process. The caller closes it."""
+        """Return an object that writes a process's pages into its exported criu image. The caller
+        closes it.
+        """
         return add_memory(self._folder, ns_pid, data, zeros)
 
     def finish(self, title: str, user: str | None) -> None:
         """Adapt the images for plain criu, and write the restore script and instructions.
 
         :param title: says which job, snapshot and node it is.
-        :param user: as in :func:`privileges.owner_of`.
+        :param user: the user that `run` started the job as; see :func:`privileges.owner_of`.
         """
         folder, metadata = self._folder, self._metadata
         if pids := orphans.misparented_by_plain_criu(folder):

@@ -25,10 +25,10 @@ from cw_snapshot.snapshot.memory.ranges import Ranges
 
 
 class PagesImage:
-    """A page sink that writes a process's pages image. It accepts pages in any order.
+    """Writes a process's memory pages into criu's `pages-ID.img`. It accepts them in any order.
 
-    :param runs: the pages that it accepts, ascending.
-    :param offsets: where in the file each run begins.
+    :param runs: the spans of consecutive pages that it accepts, ascending.
+    :param offsets: where in the file each span begins.
     """
 
     def __init__(self, path: Path, runs: Runs, offsets: Sequence[int]) -> None:
@@ -53,7 +53,7 @@ class PagesImage:
 def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
     """List the private pages of a process in its images, and make room for them.
 
-    :param data, zeros: its pages as they are stored, ascending.
+    :param data, zeros: the spans of its pages that have content, and that are all zeros, ascending.
     :returns: where the bytes of `data` go.
     """
     stored = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
@@ -101,7 +101,7 @@ def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
 
 
 def joined(runs: Runs) -> Runs:
-    """Sort runs and merge adjacent ones."""
+    """Sort spans of consecutive pages, and merge adjacent ones."""
     found: list[tuple[int, int]] = []
     for start, size in sorted(runs):
         if found and sum(found[-1]) == start:

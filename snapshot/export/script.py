@@ -22,7 +22,9 @@ from cw_snapshot.snapshot.metadata import privileges
 
 _PERMISSIONS = 0o7777
 _PATHS_A_LINE = 256
-"""How many paths one command gets. That many of the longest fit into a program's arguments."""
+"""How many paths one command in `restore.sh` gets. Even that many paths of the greatest length fit into a
+program's arguments.
+"""
 
 CARRIED = "carried"
 """The folder, next to the images, that holds the job's files that were stored in the snapshot."""
@@ -205,14 +207,14 @@ class ExportedTree:
     """The tree's metadata, as :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote it."""
     files: Sequence[FileRecord]
     pipes: Mapping[str, int]
-    """Pipes to the outside, and the descriptor that each was."""
+    """The pipes that led out of the job, each with the number of the standard stream that it was."""
     pid_floor: int
     table: str
     """The nftables table that locks the job's connections until all of them exist; empty if it has none."""
     owner: int
     """Uid of the job's recorded owner."""
     privileges: Sequence[str]
-    """What the images ask for beyond the owner's rights."""
+    """The privileges that criu's images ask for beyond the rights of the job's owner."""
     collectors: Sequence[str] = ()
     """Paths of the datagram sockets outside the job that it is connected to."""
     remade: Sequence[str] = ()

@@ -23,10 +23,10 @@ from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
-"""The driver's folder, which has a sub-folder for each GPU, named by its PCI address."""
+"""The NVIDIA driver's folder in /proc, which has a sub-folder for each GPU, named by its PCI address."""
 DEVICES = "/dev"
 _MAJOR = 195
-"""Documentation/admin-guide/devices.txt."""
+"""The major device number of /dev/nvidiaN (Linux's Documentation/admin-guide/devices.txt)."""
 _LIMIT = timedelta(seconds=30)
 _ACCESS_SCRIPT = """
 import os, sys
@@ -94,8 +94,8 @@ def _access_key(pid: int) -> tuple[bytes, object]:
 
 
 def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -> set[str]:
-    """Return the UUIDs of the GPUs that one process may open. If `known` lacks the minor numbers,
-    nvidia-smi's indices are used.
+    """Return the UUIDs of the GPUs that one process may open. `known` gives the N of each GPU's /dev/nvidiaN;
+    where it is missing, nvidia-smi's index is used.
     """
     root, files = roots.of_process(pid), {}
     with ExitStack() as held:

@@ -1,4 +1,5 @@
-"""The interface to a vendor's GPUs and driver, and the backends that can't checkpoint.
+"""The interface through which we save and restore GPU state with a vendor's driver, and its implementations
+for no GPU and for AMD's, which save nothing.
 
 NVIDIA's backend, which can, is in cuda.py.
 """
@@ -118,22 +119,27 @@ class GpuBackend(ABC):
         self._step("checkpoint", limit)
 
     def open(self, limit: timedelta) -> None:
-        """After the SIGSTOP, release the held threads, so that they stop like any others."""
+        """Release the job's threads, which were held since GPU memory moved to the host, so that the SIGSTOP
+        just sent stops them like any others.
+        """
         self._step("open", limit)
 
     def close(self, limit: timedelta) -> None:
-        """End the SIGSTOP in place of a plain SIGCONT: the job's threads stay held, and only the driver's
-        thread runs.
+        """Continue the stopped processes, in place of a plain SIGCONT, so that only the GPU driver's thread
+        runs in each. The job's own threads stay held until their GPU memory is back.
         """
         self._step("close", limit)
 
     def restore(self, limit: timedelta) -> None:
-        """Restore GPU memory at its old addresses. Calls stay blocked and threads stay held."""
+        """Copy GPU memory back from the host to its old addresses. The job's GPU calls and threads stay
+        blocked until :meth:`unlock`.
+        """
         self._step("restore", limit)
 
     @abstractmethod
     def unlock(self, limit: timedelta) -> None:
-        """Resume calls and threads, from any state. GPU memory still on the host is restored first.
+        """Let the job's GPU calls and threads continue, whichever step was reached. GPU memory still on the
+        host is restored first.
 
         :param limit: excludes time during which somebody else has stopped a process, but such a stop is
             reported.
@@ -143,11 +149,15 @@ class GpuBackend(ABC):
 
     @abstractmethod
     def state(self) -> Mapping[int, str]:
-        """Return the state of each process after the last step."""
+        """Return the GPU state of each process after the last driver call, such as `running`, `locked` or
+        `checkpointed`.
+        """
 
     @abstractmethod
     def restore_info(self) -> list[dict[str, int]]:
-        """Return each living process's `pid` and driver `thread`, as the process itself sees them."""
+        """Return, for each living process, its `pid` and the id of the GPU driver's `thread` in it, both in
+        its own pid namespace. A restore needs them.
+        """
 
     @abstractmethod
     def set_guard(self, pid: int) -> None:
@@ -157,11 +167,13 @@ class GpuBackend(ABC):
 
     @abstractmethod
     def leave(self) -> None:
-        """Detach without waiting. The processes' GPU state is restored without us when they resume."""
+        """Give up control of the processes without waiting. Their GPU state is restored without us when they
+        resume.
+        """
 
     @abstractmethod
     def end(self, *, done: bool = True) -> None:
-        """Release the processes.
+        """Give up control of the GPU processes at the end of a take or restore.
 
         :param done: nothing is left to restore. Otherwise they are restored first, or killed if their restore
             is incomplete.
@@ -169,7 +181,7 @@ class GpuBackend(ABC):
 
     @abstractmethod
     def _step(self, name: str, limit: timedelta) -> None:
-        """Move all processes through one step.
+        """Have the GPU driver do one step, such as lock, checkpoint or restore, in all processes.
 
         :raises GpuStepFailedError: the step failed.
         """

@@ -29,7 +29,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
 
 _SINCE = {DriverFeature.CHECKPOINTS: (12080, 570), DriverFeature.OTHER_GPUS: (13000, 580)}
-"""The first CUDA version with each feature, and the matching driver release."""
+"""For each checkpoint feature that we need of NVIDIA's driver, the first CUDA version and driver release that
+have it.
+"""
 _QUERY_LIMIT = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
 _RESUME_STEPS = ("close", "restore", "back")
@@ -64,7 +66,8 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
 
 
 class CudaBackend(GpuBackend):
-    """Controls the GPU state of CUDA processes through one running cw-gpu.
+    """Controls the GPU state of CUDA processes through one running cw-gpu, our helper program that calls the
+    driver.
 
     :param replaced: for restores only: which GPU replaces which, by UUID. If we die or don't finish, the
         processes are then killed instead of resumed.
@@ -80,7 +83,9 @@ class CudaBackend(GpuBackend):
         """Time per kind of driver call, for the slowest process, summed over all steps."""
         self._processes: list[dict[str, Any]] = []
         self._crash_instructions: list[str] = []
-        """What cw-gpu needs to know if we die."""
+        """What we have told cw-gpu, our helper that calls the driver, so that it can finish on its own if we
+        die.
+        """
         self._half_made = replaced is not None
         if replaced is not None:
             self._crash_instructions = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
@@ -88,7 +93,9 @@ class CudaBackend(GpuBackend):
         self._gone: list[dict[str, Any]] = []
         """Processes that exited while being restored."""
         self._waits = False
-        """cw-gpu is in a step that finishes when somebody resumes a process."""
+        """Whether our helper cw-gpu is still in a driver call that can only finish when somebody resumes a
+        stopped process.
+        """
         self._process: subprocess.Popen[bytes]
         self._start(list(map(str, pids)))
 
@@ -143,7 +150,9 @@ class CudaBackend(GpuBackend):
             self._process.stdin.flush()
 
     def _try_step(self, name: str, limit: timedelta) -> list[str]:
-        """Run one step. Return the evidence if it failed, else an empty list."""
+        """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
+        it failed, else an empty list.
+        """
         self._only_looked = name == "prepare" or (self._only_looked and name in _RESUME_STEPS)
         answer = self._request(name, limit)
         if answer["why"] == _DIED and name in _RESUME_STEPS:
@@ -173,7 +182,9 @@ class CudaBackend(GpuBackend):
         return answer
 
     def _replace(self, limit: timedelta) -> None:
-        """Replace a cw-gpu that was killed. Any process whose threads it held has stopped."""
+        """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. Any process
+        whose threads the old one held has stopped.
+        """
         self.end(done=False)
         self._start([f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids)))
         self._request("close", limit)

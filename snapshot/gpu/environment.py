@@ -33,12 +33,14 @@ NEEDED = {
 }
 
 WANTS_LIBRARIES = "CWSNAP_GPU_JOB"
-"""The variable that asks a node to apply :func:`with_libraries`, since only the node knows their paths. Older
-agents ignore it.
+"""The environment variable that asks a node to preload our NCCL wrapper into the job, since only the node
+knows the library's path. Older agents ignore it.
 """
 
 _AFTER_A_RESTORE = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
-"""The settings without which communicators that are created after a restore fail or wait forever."""
+"""The environment variables without which NCCL communicators that are created after a restore fail or wait
+forever.
+"""
 
 
 def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
@@ -63,9 +65,9 @@ def why_no_preload() -> str:
 
 
 def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, str]:
-    """Return a GPU job's environment with this node's NCCL libraries.
+    """Return a GPU job's environment, changed to preload this node's libcwnccl.so, our wrapper of NCCL.
 
-    :param folder: where the job sees copies of them, in a container.
+    :param folder: where the job sees copies of our libraries, in a container.
     :raises NativePartsMissingError: the C parts are not installed.
     """
     job = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
@@ -85,7 +87,9 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
 
 
 def settings_that_break_restore(environment: Mapping[str, str]) -> list[str]:
-    """Return the settings that would break communicators created after a restore."""
+    """Return the settings in a job's environment that would break NCCL communicators created after
+    a restore.
+    """
     wrong = [
         f"{name} is {environment.get(name) or 'unset'}"
         for name in _AFTER_A_RESTORE

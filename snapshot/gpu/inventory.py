@@ -43,7 +43,9 @@ for gpu in map(nvmlDeviceGetHandleByIndex, range(nvmlDeviceGetCount())):
 """
 _POLL_SECONDS = 0.5
 _LIMIT = timedelta(seconds=60)
-"""The time limit for a query. Without persistence mode, the driver has to start for each one."""
+"""The time limit for asking the driver about the GPUs and their memory. Without persistence mode, it has to
+start for each query.
+"""
 _ROUNDED = 3 << 20
 """The tolerance when needed and free memory are compared. nvidia-smi reports whole MiB, and three rounded
 numbers are involved. Without it, a job that fills its GPU would seem to lack a MiB.
@@ -77,8 +79,8 @@ class GpuDevice:
     tell.
     """
     shared: bool = False
-    """After :func:`attribute_to_job`: other processes have memory on it, and `used` is only the job's
-    part.
+    """Whether processes outside the job have memory on this GPU; `used` then counts only the job's. Set by
+    :func:`attribute_to_job`.
     """
 
 
@@ -158,9 +160,9 @@ def contexts() -> list[GpuContext]:
 def attribute_to_job(
     gpus: Sequence[GpuDevice], running: Sequence[GpuContext], pids: Collection[int]
 ) -> list[GpuDevice]:
-    """Return a job's GPUs, without the memory of other processes. If the driver does not name the job's
-    processes (as in another pid namespace) or their sizes, all memory counts: too much is safer than too
-    little.
+    """Return a job's GPUs, with only the job's own memory counted as used. If the driver does not name the
+    job's processes (as in another pid namespace) or their sizes, all memory counts: too much is safer than
+    too little.
     """
     own = [one for one in running if one.pid in pids]
     if not own or any(one.used is None or one.uuid not in {gpu.uuid for gpu in gpus} for one in own):
@@ -186,7 +188,7 @@ def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[st
 
 
 def fits(needed: int, free: int) -> bool:
-    """Return whether that many bytes are free, as far as the readings can tell."""
+    """Return whether a GPU has that many bytes free, allowing for nvidia-smi's rounding to whole MiB."""
     return needed <= free + _ROUNDED
 
 
@@ -215,9 +217,9 @@ class GpuMemoryGoneError(CwError):
 
 
 def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], list[GpuDevice]]) -> None:
-    """Wait until enough memory is free.
+    """Wait until each GPU has as much free memory as the job needs back.
 
-    :param read: returns the current readings.
+    :param read: returns the GPUs with their current use of memory.
 
     :raises GpuMemoryGoneError: it did not become free within `limit`.
     """

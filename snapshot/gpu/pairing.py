@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
 
 _BUSY = 1 << 30
-"""Bytes in use; an idle GPU shows a few hundred MiB with some drivers."""
+"""The bytes in use from which a GPU counts as busy, and is chosen last. An idle GPU shows a few hundred MiB
+with some drivers.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,8 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
 
 
 def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
-    """Pair GPUs of one model in order, where the memory fits.
+    """Assign a new GPU to each of the snapshot's GPUs of one model, in order, as far as the job's memory fits
+    on them.
 
     The GPU with the largest need chooses first: whatever has room for it has room for the rest, so it can't
     choose badly.

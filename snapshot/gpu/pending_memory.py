@@ -13,7 +13,9 @@ from pathlib import Path
 from cw_snapshot.snapshot.kernel import procfs
 
 FOLDER = Path("/run/cw-snapshot/gpu")
-"""A reboot clears it, along with the processes."""
+"""The folder that records how much GPU memory stopped processes need in order to resume. A reboot clears it,
+along with the processes.
+"""
 
 
 def _name(pid: int) -> str:
@@ -21,7 +23,7 @@ def _name(pid: int) -> str:
 
 
 def record(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
-    """Record what these processes need in total, in bytes per GPU."""
+    """Record how much GPU memory these stopped processes need in total to resume, in bytes per GPU."""
     FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
     FOLDER.mkdir(mode=0o700, exist_ok=True)
     for old in FOLDER.iterdir():
@@ -44,7 +46,7 @@ def needed_by(pids: Iterable[int]) -> dict[str, int]:
 
 
 def forget(pids: Iterable[int]) -> None:
-    """Delete the record once the processes have their memory back."""
+    """Delete the record of how much GPU memory these processes need, once they have it back."""
     for pid in pids:
         with suppress(procfs.ProcessGoneError):
             (FOLDER / _name(pid)).unlink(missing_ok=True)

@@ -33,7 +33,7 @@ def _name(file: str, root: Root) -> str:
 
 
 def in_use(paths: Iterable[str], root: Root) -> list[str]:
-    """Return the names of the devices among the paths of a job's open files."""
+    """Return the names of the RDMA devices whose device files are among the paths of a job's open files."""
     files = {path.removeprefix(f"{FILES}/") for path in paths}
     return sorted({_name(file, root) for file in files if _FILE.fullmatch(file)} - {""})
 

@@ -28,15 +28,16 @@ from cw_snapshot.snapshot.output import log_pipe
 
 SCHEMA = "cw-snapshot/tree/1"
 CONTAINER_SCHEMA = "cw-snapshot/tree/2"
-"""The schema of metadata that has a `container`. Old releases, which would restore such a tree on the host,
-refuse it.
+"""The format version in the metadata of a tree that ran in a container. Old releases, which would restore
+such a tree on the host, don't know it and refuse.
 """
 BEGAN = "CW_JOB_BEGAN"
-"""Environment variable of a restored job's cw-init. It holds :attr:`RootProcessInfo.began`, which /proc no
-longer shows."""
+"""The environment variable in which a restored job's cw-init keeps the time when the job first started, which
+/proc no longer shows.
+"""
 
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
-"""include/net/tcp_states.h."""
+"""The names of TCP states by their numbers (include/net/tcp_states.h)."""
 
 
 def process_metadata(member: TreeProcess) -> dict[str, Any]:
@@ -83,7 +84,7 @@ class RootProcessInfo:
     shell_job: bool
     """True if the root is no session leader, as after a plain `python train.py &`."""
     stdio: dict[str, str]
-    """Link texts of its descriptors 0, 1 and 2."""
+    """Where the root process's descriptors 0, 1 and 2 lead, as their links in /proc/PID/fd read."""
     began: float
     """When the job's first incarnation started, in seconds since 1970."""
     uid: int
@@ -116,8 +117,8 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
-    """Return the environment variables in which a restored job's cw-init keeps values for
-    :func:`root_process_info`.
+    """Return the environment variables in which a restored job's cw-init keeps facts about the job's original
+    start, so that later takes can read them.
     """
     return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
 
@@ -149,7 +150,7 @@ def metadata(
     """Return the metadata of a tree's manifest.
 
     :param folder: criu's images.
-    :param processes: what :func:`process_metadata` found, for members that are still in the tree.
+    :param processes: what :func:`process_metadata` found, for processes that are still in the tree.
     :param families: the groups of forked processes whose shared pages are stored only once.
     """
     tasks = {t.ns_pid: t for t in images.tasks(folder)}

@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import architecture, procfs
 
 CAP_SYS_TIME = 25
-"""linux/capability.h"""
+"""The number of the capability that setting the clocks of a time namespace needs (linux/capability.h)."""
 
 _INSTRUCTION_PREFIXES = (
     "3dnow",

@@ -22,7 +22,9 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 _HARMLESS = 1 << 10 | 1 << 14 | 1 << 23
-"""CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (linux/capability.h), which clusters give to jobs."""
+"""The capabilities that a restore grants without `--trust`, since clusters give them to jobs:
+CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (linux/capability.h).
+"""
 
 
 class NotTrustedError(CwError):
@@ -68,12 +70,14 @@ def _uids(creds: Any) -> tuple[int, ...]:
 
 
 def _needed_by_tasks(uids: Iterable[int], owner: int) -> list[str]:
-    """Return a line of evidence for each uid that needs consent."""
+    """Return a line of evidence for each uid of the job's tasks that a restore grants only with `--trust`."""
     return [f"a process runs as uid {uid}" for uid in uids if owner not in (0, uid)]
 
 
 def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
-    """Return a line of evidence for each regular file that a restore may create only with consent."""
+    """Return a line of evidence for each regular file, such as a setuid one, that a restore may create only
+    with `--trust`.
+    """
     lines = []
     for record in made:
         if record.mode & (stat.S_ISUID | stat.S_ISGID):
@@ -84,7 +88,8 @@ def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
 
 
 def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
-    """Return a line of evidence for everything in the metadata that needs consent.
+    """Return a line of evidence for each privilege in a tree's metadata that a restore grants only with
+    `--trust`.
 
     :param made: the regular files that the restore would create.
     """
@@ -92,8 +97,8 @@ def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owne
 
 
 def needed_by_images(folder: Path, owner: int) -> list[str]:
-    """Return a line of evidence for everything in criu's images that needs consent. The images are
-    authoritative, whatever the metadata says.
+    """Return a line of evidence for each privilege in criu's images that a restore grants only with
+    `--trust`. The images are authoritative, whatever the metadata says.
     """
     lines = []
     for creds in _credentials(folder) if owner else ():
@@ -109,7 +114,7 @@ def needed_by_images(folder: Path, owner: int) -> list[str]:
 
 
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
-    """Return a take's warnings about what its restore will need consent for."""
+    """Return a take's warnings about privileges of the job that a restore will grant only with `--trust`."""
     what = "the job has more rights than its owner, or other users' files: a restore may need consent"
     lines = [*needed_by_images(folder, owner), *needed_by_files(carried, owner)]
     return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]

@@ -74,8 +74,10 @@ def _matches(pattern: str) -> Validator:
 
 Validator = Callable[[object], bool]
 Shape = Validator | list["Shape"] | dict[str, "Shape"]
-"""The shape of a value: a predicate, a list of such values, or an object with these names. A name that ends
-with `?` may be missing, and `*` stands for any."""
+"""The expected form of a JSON value in a tree's metadata: a predicate that it must meet, a list of the form
+of its items, or a dict of the forms of its fields. A field name that ends with `?` may be missing, and `*`
+stands for any name.
+"""
 
 _VALIDATORS: dict[str, Validator] = {"int": _integer, "str": _text, "bool": _flag}
 _FILE: dict[str, Shape] = {
@@ -206,7 +208,9 @@ class MetadataProblem:
 
 
 def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
-    """Return what is wrong with a tree's metadata, if anything is. Its schema must be known already."""
+    """Return what is wrong with a tree's metadata, if anything is. The caller has checked that we know its
+    format version.
+    """
     if fault := _check_shape(dict(metadata), _TREE, "its tree"):
         return fault
     if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):

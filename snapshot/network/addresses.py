@@ -19,7 +19,8 @@ _WORD = struct.Struct("=I")
 
 
 class AddressMap:
-    """Maps one tree's addresses from the earlier allocation to the new one.
+    """Maps one tree's IP addresses from the nodes on which the job was taken to those on which it is
+    restored.
 
     :param own: old addresses of the tree's node to those of its new node.
     :param peers: old addresses of all nodes to new ones. If trees that shared a node are now apart, an
@@ -72,7 +73,7 @@ class AddressMap:
 
     @property
     def changes(self) -> bool:
-        """Whether anything needs rewriting."""
+        """Whether any of the tree's or its peers' addresses changes, so that the sockets need rewriting."""
         tables = (self._own, self._peers)
         return any(old != new for table in tables for old, new in table.items()) or bool(self._endpoints)
 
@@ -132,8 +133,9 @@ def rewrite(folder: Path, table: AddressMap) -> int:
 
 
 def pair_addresses(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
-    """Pair an interface's old addresses with new ones, by family and in order. Omits those without a
-    match."""
+    """Pair an interface's old addresses with new ones, by IP version and in order. Omits those without a
+    match.
+    """
     table: dict[str, str] = {}
     for version in (4, 6):
         olds, news = (

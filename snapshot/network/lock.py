@@ -29,13 +29,15 @@ from cw_snapshot.snapshot.network.translation import real_addresses
 
 _TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
-"""include/net/tcp_states.h."""
+"""The kernel's numbers for the TCP states CLOSE and LISTEN (include/net/tcp_states.h)."""
 CRIU_MARK = 0xC114
 """The mark of packets that criu sends itself, when it rebuilds a connection that was half closed
 (soccr/soccr.h).
 """
 _NAME_LENGTH = 21
-"""criu truncates the table's name to 31 characters, including "inet CRIU-" (criu/netfilter.c)."""
+"""How many characters of a dump's id fit into the name of criu's nftables table. criu truncates the name to
+31 characters, including "inet CRIU-" (criu/netfilter.c).
+"""
 
 
 class NetworkLockFailedError(CwError):
@@ -75,8 +77,8 @@ def table_name(run_id: str) -> str:
 
 
 def rules(name: str, locked: Iterable[Connection]) -> str:
-    """Return the nft commands that recreate the table with these connections locked. With none, they delete
-    it.
+    """Return the nft commands that recreate the table so that it drops the packets of these connections. With
+    no connections, they delete it.
     """
     lines = [f"add table inet {name}", f"delete table inet {name}"]
     found = sorted(set(locked), key=str)
@@ -109,8 +111,8 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
 
 
 def lock(folder: Path, table: str = "") -> None:
-    """Lock a skeleton's connections in our network namespace, and clear any orphaned socket or tracked
-    redirection between the same endpoints.
+    """Drop the packets of a skeleton's TCP connections in our network namespace until :func:`unlock`, and
+    clear any orphaned socket or conntrack entry of a redirection between the same endpoints.
 
     :param table: in a migration, the table for :func:`lock_for_migration`.
     :raises NetworkLockFailedError: they are not locked.
@@ -144,7 +146,8 @@ def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
 
 
 def unlock(folder: Path) -> None:
-    """Undo :func:`lock`.
+    """Let the packets of a restored tree's connections pass again, by deleting the nftables table of
+    :func:`lock`.
 
     :raises NetworkLockFailedError: it is still locked.
     """
@@ -153,9 +156,7 @@ def unlock(folder: Path) -> None:
 
 
 def preload() -> None:
-    """Load what :func:`lock_for_migration` and :func:`release` need, so that the pause does not
-    wait for it.
-    """
+    """Load libnftables ahead of time, so that a migration's pause does not wait for it."""
     nft.load_library()
 
 
@@ -175,7 +176,8 @@ def lock_for_migration(table: str, folder: Path) -> None:
     """Drop the packets of a skeleton's connections, listeners and UDP sockets until :func:`release`.
     Idempotent.
 
-    Tracked redirections stay, because a source needs them if the migration is aborted.
+    The conntrack entries of redirected connections stay, because a source needs them if the migration is
+    aborted.
 
     :param folder: criu's images, before or after :func:`real_addresses.rewrite_to_real`.
     :raises NetworkLockFailedError: nothing changed.
@@ -189,8 +191,8 @@ def lock_for_migration(table: str, folder: Path) -> None:
 
 
 def _open_ports(folder: Path) -> Iterator[str]:
-    """Yield nft expressions for the packets that the kernel would accept from anybody on behalf of a stopped
-    tree.
+    """Yield nft expressions that match what the kernel would accept from anybody while a tree is stopped:
+    SYNs to its TCP listeners, and datagrams to its UDP ports.
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         isk = entry.isk
@@ -211,7 +213,8 @@ def addressed_to(local: Address, *, v6only: bool = False) -> str:
 
 
 def release(table: str) -> None:
-    """Undo :func:`lock_for_migration`. Idempotent.
+    """Let a migrating tree's packets pass again, by deleting the nftables table of
+    :func:`lock_for_migration`. Idempotent.
 
     :raises NetworkLockFailedError: it is still locked.
     """
@@ -219,8 +222,8 @@ def release(table: str) -> None:
 
 
 def close_silently(table: str, pids: Iterable[int]) -> None:
-    """Close the connections of a locked tree that is about to be killed, or was, so that no orphan or
-    TIME_WAIT socket sends packets after :func:`release`. Idempotent.
+    """Close the connections of a tree that is about to be killed, or was, while nftables still drops its
+    packets, so that no orphan or TIME_WAIT socket sends any after :func:`release`. Idempotent.
 
     :param pids: its processes; those that have exited are skipped.
     :raises NetworkLockFailedError: some may remain.

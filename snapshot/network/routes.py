@@ -45,11 +45,13 @@ class TreeRoutes:
     def __init__(self, job: str, tree: int, init: int) -> None:
         self.job, self.tree, self._init = job, tree, init
         self._ended: set[tuple[str, int]] = set()
-        """The TCP ports that were redirected until :meth:`switch`."""
+        """The addresses and TCP ports whose redirection this migration has ended. :meth:`complete` deletes
+        their conntrack entries.
+        """
 
     def prepare(self) -> None:
-        """Start cw-routes and test that this kernel can translate addresses. Both are slow, so call it before
-        the pause.
+        """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
+        translate addresses. Both are slow, so call it before the pause.
         """
         nft.load_library()
         remove_ended()
@@ -59,8 +61,8 @@ class TreeRoutes:
                 nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
 
     def fence(self, routes: RouteChanges) -> None:
-        """Drop incoming packets on connections to migrating trees. A target may send before this node has
-        switched, and a source may be gone by then; either would end in a reset.
+        """Drop incoming packets on connections to migrating trees. A target may send before this node
+        translates to its address, and a source may be gone by then; either would end in a reset.
 
         :raises UntraceableConnectionError: a connection can't be kept.
         """
@@ -76,7 +78,9 @@ class TreeRoutes:
             _store(folder, replace(record, fenced=tuple(fenced)))
 
     def switch(self, routes: RouteChanges) -> None:
-        """Redirect the fenced connections, and new ones, to the migration's targets."""
+        """Redirect the tree's connections to migrated trees, whose packets were dropped meanwhile, and new
+        ones too, to the migration's target nodes.
+        """
         if not (folder := route_records.folder_of(self._init)):
             return
         with _locked(folder):
@@ -97,15 +101,18 @@ class TreeRoutes:
                 )
 
     def complete(self) -> None:
-        """After the pause, forget the connections of redirects that have ended. Without a table, tracking may
-        be off, so new connections with the same ports would not replace them. The next migration turns it on
-        again, and NAT would resolve the clash by changing the port of a live connection.
+        """After the pause, delete the conntrack entries for ports that are no longer redirected. Without an
+        nftables table, connection tracking may be off, so new connections with the same ports would not
+        replace them. The next migration turns it on again, and NAT would resolve the clash by changing the
+        port of a live connection.
         """
         with suppress(conntrack.ConntrackError):  # they expire within minutes
             conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
 
     def cancel(self) -> None:
-        """Undo :meth:`prepare` and :meth:`fence`."""
+        """After an aborted migration, stop dropping packets on the tree's connections, and undo
+        :meth:`prepare`.
+        """
         if not (folder := route_records.folder_of(self._init)):
             remove_ended()
         elif folder.exists():
@@ -114,7 +121,9 @@ class TreeRoutes:
 
 
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
-    """Return a tree's record as it is after a migration. No I/O, and idempotent."""
+    """Return the record of a tree's address translations as it is after a migration's changes. No I/O, and
+    idempotent.
+    """
     aliases = tuple(Redirect(*each) for each in routes["aliases"])
     flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
     if routes["connections"]:  # otherwise any fence is an aborted migration's
@@ -152,7 +161,9 @@ def _store(folder: Path, record: RouteRecord) -> None:
 
 @contextmanager
 def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
-    """Create and lock a tree's folder. Turns failures into :class:`RoutesFailedError`."""
+    """Create and flock the folder that records a tree's address translations. Turns failures into
+    :class:`RoutesFailedError`.
+    """
     try:
         route_records.RECORDS_FOLDER.mkdir(mode=0o700, exist_ok=True)
         while True:
@@ -179,8 +190,9 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
 
 @contextmanager
 def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
-    """Remove the tree's tables after the block if the tree has ended meanwhile. cw-routes cleans up without
-    the lock, so a table that we made just afterwards would stay for ever.
+    """Remove the tree's nftables tables after the block if the tree has ended meanwhile. cw-routes, which
+    normally removes them, does not take our lock, so a table that we made just afterwards would stay for
+    ever.
     """
     lived = route_records.tree_is_alive(folder)
     try:
@@ -191,7 +203,9 @@ def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
 
 
 def abandoned() -> list[Path]:
-    """Return the folders of trees that ended after their cw-routes was killed, so that nobody cleaned up."""
+    """Return the address translation folders of trees that have ended, and that nobody cleaned up because
+    their cw-routes process had been killed.
+    """
     return [
         f
         for f in route_records.folders()
@@ -200,20 +214,24 @@ def abandoned() -> list[Path]:
 
 
 def remove(folder: Path) -> None:
-    """Remove a tree's tables and its folder."""
+    """Remove a tree's nftables tables for address translation, and the folder that records them."""
     with _locked(folder):
         RouteHolder(folder).remove()
 
 
 def remove_ended() -> None:
-    """Remove the tables of all trees that have ended, because a new tree may have the same connections."""
+    """Remove the address translation tables of all trees that have ended, because a new tree may have
+    connections with the same endpoints.
+    """
     for folder in route_records.folders():
         if not route_records.tree_is_alive(folder):
             remove(folder)
 
 
 def maintain() -> None:
-    """Repair the tables of this node's trees, and drop what they no longer need. Logs failures."""
+    """Repair the nftables tables that translate addresses for this node's trees, and drop the entries that
+    are no longer needed. Logs failures.
+    """
     for folder in route_records.folders():
         try:
             with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):

@@ -6,10 +6,14 @@ import os
 from pathlib import Path
 
 RESERVE = 256 << 20
-"""The free bytes that logs must leave. A small disk reserves at most one of :data:`RESERVE_PARTS` parts."""
+"""The free bytes that job logs must leave on the state directory's disk. On a small disk it is less: the
+disk's size divided by :data:`RESERVE_PARTS`.
+"""
 RESERVE_PARTS = 4
 LARGE_LOGS = "large-logs"
-"""Folder beside `jobs`, by which each cw-init finds its owner's other logs."""
+"""The name of the folder in the state directory through which each cw-init finds the other large logs of its
+job's owner.
+"""
 
 
 def reserve(disk: os.statvfs_result) -> int:
@@ -17,7 +21,9 @@ def reserve(disk: os.statvfs_result) -> int:
 
 
 def init_options(log: Path, status: Path) -> list[str]:
-    """Return the options that tell cw-init the reserve. Both paths are absolute and free of links."""
+    """Return the options that tell cw-init how much disk space the job's log must leave free. Both paths are
+    absolute and free of symbolic links.
+    """
     options = [f"--reserve={reserve(os.statvfs(log.parent))}"]
     if status.match("jobs/*/*/*"):
         options.append(f"--large-logs={status.parents[3] / LARGE_LOGS}")

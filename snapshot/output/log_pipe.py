@@ -55,8 +55,8 @@ def of_root(pid: int) -> LogPipe | None:
 
 
 def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
-    """After a dump, replace the log pipe with the log file in the images. Return the records of the replaced
-    entries.
+    """After a dump, edit criu's images so that the job's pipe to cw-init becomes the log file itself. Return
+    a file record for each open file that was replaced.
     """
     entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), {}
     for entry in entries:
@@ -77,8 +77,8 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
 
 
 def to_pipe(folder: Path, log: Path) -> dict[str, int]:
-    """Before a restore, edit the images so that write-only descriptors of `log` inherit cw-init's pipe.
-    Return the stream number for criu's `inherit_fd` key.
+    """Before a restore, edit criu's images so that write-only descriptors of the file `log` become the pipe
+    to the new cw-init. Return criu's `inherit_fd` key for it, mapped to 1 (stdout); empty if there are none.
     """
     names = {str(log), os.path.realpath(log)}
     entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), False
@@ -94,7 +94,9 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
 
 
 def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
-    """Return whether an epoll set watches one of these files. The kernel allows that only for the pipe."""
+    """Return whether an epoll set in criu's images watches one of these log files. The kernel allows that
+    only if the log is restored as a pipe, not as a regular file.
+    """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     files = {e.id for e in entries if stat.S_ISREG(e.reg.mode) and absolute(e.reg.name) in logs}
     sets = {e.id: {target.tfd for target in e.epfd.tfd} for e in entries if e.HasField("epfd")}

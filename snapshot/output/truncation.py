@@ -16,15 +16,17 @@ class LogTruncation:
     """Where output was last dropped from a log."""
 
     at: int = -1
-    """The position of the notice that says output was dropped; -1 if there is none."""
+    """The position in the log file of the line that says output was dropped; -1 if there is none."""
     rest: int = -1
-    """The position of the output that follows the notice."""
+    """The position in the log file at which output continues after the line that says some was dropped."""
     shift: int = 0
-    """Offset minus position, for everything after the notice."""
+    """What to add to a position in the log file, after the place where output was dropped, to get a reader's
+    offset, which counts the dropped bytes too.
+    """
 
     def position(self, offset: int, size: int) -> int:
-        """Return where a reader at `offset` continues in a file of `size` bytes. One who has missed output
-        gets the notice.
+        """Return where a reader continues in a log file of `size` bytes, given its `offset`, which counts
+        dropped bytes too. A reader that has missed output gets the line that says so.
         """
         if not 0 <= self.at <= size:  # whole, truncated, or begun again on another node
             return offset if offset <= size else 0

@@ -45,7 +45,9 @@ from cw_snapshot.snapshot.preflight import access_findings
 from cw_snapshot.snapshot.runtimes import lookup
 
 _IDLE_SQLITE = "database:idle"
-"""The key of the warning about an idle SQLite database. It is reported with the code `database`."""
+"""The key under which the text of the warning about an open but idle SQLite database is kept. Users see the
+finding code `database`.
+"""
 
 _WARNINGS = {
     NOT_RESTORABLE: (
@@ -171,8 +173,8 @@ def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
 
 
 def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
-    """Warn about open files among a container's changes that would lose their setuid or setgid bit. criu
-    insists on their modes.
+    """Warn about open files, among those that a container has written, that would lose their setuid or setgid
+    bit in a restore. criu insists on their modes.
     """
     what, fix = (
         _WARNINGS[NOT_RESTORABLE][0],
@@ -207,7 +209,9 @@ def check_machine(criu: Criu) -> list[Finding]:
 
 
 def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
-    """Predict the :func:`findings` of a take, as far as /proc shows them. Nothing is stopped."""
+    """Predict a take's warnings about files that may keep its snapshot from being restored, as far as /proc
+    shows them. Nothing is stopped.
+    """
     files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
     container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)

@@ -114,8 +114,8 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
 
 
 def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
-    """Raise :class:`RdmaDevicesDifferError` if a needed device is missing. The ranks would notice only at the
-    end of the restore.
+    """Raise :class:`RdmaDevicesDifferError` if an RDMA device that the job used is missing here. The ranks
+    would notice only at the end of the restore.
     """
     if needed and (here := rdma.available(root)) is not None and not set(needed) <= set(here):
         evidence = [f"at the take: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
@@ -123,7 +123,9 @@ def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
 
 
 class GpuTreeRestore(TreeRestore):
-    """A :class:`TreeRestore` of a tree that used GPUs."""
+    """The restore of a tree that used GPUs: after the usual steps, it copies the job's GPU memory back to the
+    GPUs.
+    """
 
     _pairs: Mapping[str, str] = {}
     _gpu: GpuBackend = NoGpu()

@@ -32,11 +32,14 @@ from cw_snapshot.snapshot.unix import datagram_peers
 
 
 class RestoredFiles:
-    """Plans and makes the file changes of one tree's restore. Call the methods in the order they are defined.
+    """Plans and makes the changes to files and folders that one tree needs before criu can restore it. Call
+    the methods in the order they are defined.
 
     :param access: the job's owner, and the root folder that the job will have.
-    :param builds: the registry of standby folders, which hold builds of our libraries.
-    :param old: the copies of libraries, which a migration keeps from its pre-copy to its final dump.
+    :param builds: where agents register the folders that they share with containers, each with a build of our
+        preloaded libraries.
+    :param old: the snapshot's copies of the job's shared libraries, which a migration keeps from its pre-copy
+        to its final dump.
     """
 
     def __init__(
@@ -91,9 +94,11 @@ class RestoredFiles:
     def complete_decisions(
         self, found: Sequence[FileDecision], *, only_changes: bool = False
     ) -> list[FileDecision]:
-        """Add the decisions about libraries, folders and the owner's rights to those about files.
+        """Return what the restore will do about each path: the decisions `found` for regular files, plus
+        those for libraries and folders, and refusals where the job's owner lacks access.
 
-        :param only_changes: leave the rights to unchanged files to :meth:`check_paths`.
+        :param only_changes: check the owner's access only to files that the restore changes;
+            :meth:`check_paths` checks the others.
         """
         access = self._access
         found = self._old.substitute_copies(found) if self._root == ROOT else found
@@ -106,7 +111,7 @@ class RestoredFiles:
 
     @property
     def created_files(self) -> list[FileRecord]:
-        """The job's files that the plan creates."""
+        """The job's files that the restore is going to create."""
         return [d.record for d in self.decisions if d.creates and not d.record.is_own_binary]
 
     def lock_conflicts(self, held: Iterable[held_locks.JobFileLock]) -> list[Finding]:
@@ -121,9 +126,9 @@ class RestoredFiles:
     def prepare(
         self, images: Path, write_file: WriteStoredFile, *, tag: str, tree: int, own: Path, notes: list[str]
     ) -> None:
-        """Make the planned file changes, and adapt the images to them.
+        """Create or repair the job's files as planned, and adapt criu's images to them.
 
-        :param tree: its number in the job.
+        :param tree: the tree's index in the job.
         """
         root, access = self._root, self._access
         if (
@@ -192,9 +197,9 @@ class RestoredFiles:
             self._changes.undo()
 
     def end(self, *, went: bool) -> None:
-        """Remove what only criu needed.
+        """Remove the temporary files that were made only for criu to open.
 
-        :param went: the job runs.
+        :param went: the restore succeeded, and the job runs.
         """
         ghosts.remove(self._stand_ins, self._root, self._access.who if self._access.sandbox else None)
         if self._remade:

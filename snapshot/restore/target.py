@@ -80,9 +80,13 @@ class RestoreTarget:
 
     root: Root = ROOT
     stages = True
-    """Whether pages may be staged in criu before the request."""
+    """Whether the job's pages may be loaded into criu's own memory before it is asked to restore, so that the
+    restored tasks inherit them.
+    """
     logs = True
-    """Whether the job's output goes to our log."""
+    """Whether the restored job's output goes to the log file that cw-init writes, and not to a container's
+    streams.
+    """
 
     def __init__(self, refusals: Sequence[Finding] = ()) -> None:
         self._refusals = refusals
@@ -98,7 +102,9 @@ class RestoreTarget:
         return nullcontext()
 
     def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
-        """Return a line for everything in the plan that needs `--trust`."""
+        """Return a line of evidence for each privilege in the tree's metadata that a restore grants only with
+        `--trust`.
+        """
         return privileges.needed_by_plan(metadata, made, owner)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
@@ -106,14 +112,14 @@ class RestoreTarget:
         return privileges.needed_by_images(folder, owner)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
-        """Restrict the images to the rights of this target. Return the refusals that the images cause,
-        whatever the metadata says.
+        """Edit criu's images so that the job gets no more rights than this host or container allows. Return a
+        refusal for what the images need and can't get here; the metadata is not trusted for this.
         """
         return list(self._refusals)
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-        """Edit the images for the new cw-init. Return the stream number for each of criu's
-        `inherit_fd` keys.
+        """Edit criu's images so that the job gets the standard streams of its new cw-init. Return which
+        stream (0, 1 or 2) goes to each of criu's `inherit_fd` keys.
         """
         return skeleton.pipes_to_log(folder, stdio)
 
@@ -127,17 +133,19 @@ class RestoreTarget:
         """After the restore request, drive criu to the point where it creates the first task."""
 
     def after_rebuild(self, init: int, root: int) -> None:
-        """Finish what had to wait until criu has opened everything, at `post-restore`."""
+        """Finish setting up the job's surroundings once criu has rebuilt the tree and opened all its files
+        (`post-restore`). The host needs nothing.
+        """
 
 
 class ContainerTarget(RestoreTarget):
-    """A new container as the target of a restore: the job gets the namespaces and rights of the placeholder
-    that waits in it.
+    """A new container as the target of a restore: the job gets the namespaces and rights of the process that
+    waits in it (the placeholder).
 
     Every method raises :class:`PlaceholderUnusableError` if the placeholder has exited.
 
-    :param then: the metadata's `container`.
-    :param held: the paths that the job holds.
+    :param then: what the snapshot's metadata records about the job's old container.
+    :param held: the paths that the job has open, mapped or bound.
     """
 
     stages = False  # the pages would be charged to our cgroup
@@ -161,7 +169,9 @@ class ContainerTarget(RestoreTarget):
 
     @contextmanager
     def _step(self, what: str) -> Iterator[None]:
-        """Run a step, then check that the pid still is the placeholder's. `what` names the step in errors."""
+        """Run one step of a restore into a container, then check that the process which waits there has not
+        exited and lost its pid to another. `what` names the step in errors.
+        """
         pid = self._into.pid
         try:
             try:
@@ -227,7 +237,9 @@ class ContainerTarget(RestoreTarget):
 
     @contextmanager
     def _descriptors(self) -> Iterator[dict[str, list[int]]]:
-        """Yield the container's descriptors that cw-init needs, by the names of its options."""
+        """Yield the descriptors that cw-init needs to enter the container, by the cw-init option that takes
+        each.
+        """
         with ExitStack() as opened:
 
             def kept(fd: int) -> int:
@@ -290,7 +302,8 @@ class ContainerTarget(RestoreTarget):
 
 
 def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> RestoreTarget:
-    """Return the target of a restore: the container of the placeholder `into`, or the host.
+    """Return where a tree is to be restored: in the container in which the process `into` (the placeholder)
+    waits, or on the host.
 
     :raises PlaceholderUnusableError: the placeholder has exited, or is in no container.
     """

@@ -1,11 +1,11 @@
 """Restoring one tree: from images in memory to running tasks.
 
     plan      refuse with reasons before anything is made
-    start     optional: criu starts early, and pages can be staged for it (docs/internals/remapping.md)
+    start     optional: criu starts early, and pages can be loaded into it (docs/internals/remapping.md)
     prepare   images into a folder, files of the job repaired
     skeleton  criu rebuilds the tree below a fresh cw-init and waits in post-restore; no connection sends
     unlock    connections may send: the other ends exist
-    sinks     where the pages go, while criu holds every task; or `fill`, for staged pages
+    sinks     where the pages go, while criu holds every task; or `fill`, for pages loaded early
     go        criu detaches, the tasks come back stopped, SIGCONT
     release   only if GPUs were used: calls to them and threads resume
 
@@ -82,11 +82,11 @@ class TreeRestore:
     :param status: file that cw-init writes when the job has ended.
     :param addresses: maps the earlier allocation's addresses to new ones.
     :param until: the job is killed when the process with this pid exits.
-    :param user: as in :func:`privileges.owner_of`.
+    :param user: the user that `run` started the job as; see :func:`privileges.owner_of`.
     :param number: the tree's index in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
     :param into: the new container, for a tree that ran in one.
-    :param builds: where agents register their standby folders.
+    :param builds: where agents register the folders of our libraries that they share with containers.
     :param caller: the process whose CPUs the job gets, if not ours.
     :param inherited: the limits and priorities for what the snapshot does not record; None for our own.
     :param table: the nftables table that locks the sockets, if it must outlive criu.
@@ -181,7 +181,9 @@ class TreeRestore:
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[FileDecision]]:
-        """Return the plan, or raise :class:`RestoreRefusedError` / `FilesDifferError`. Nothing is changed."""
+        """Check that the tree can be restored here, and return the warnings and what the restore would do to
+        its files. Nothing is changed. Raises :class:`RestoreRefusedError` or `FilesDifferError` if it can't.
+        """
         _refuse(findings := self._target.findings())
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu)
         sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
@@ -198,8 +200,8 @@ class TreeRestore:
         return findings + self.tuning.findings + self._files.findings, decisions
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
-        """Create the work folder, and a file for each stream that is one of criu's images. `streams` has
-        their sizes.
+        """Create the restore's work folder, and return a writable file in it for each of criu's images that
+        the snapshot stores. `streams` has their sizes, by name.
         """
         if self._work is None:
             work = self._work = WorkFolder(self._name)
@@ -216,8 +218,8 @@ class TreeRestore:
             self._sinks.popitem()[1].close()
 
     def start(self) -> PageStaging:
-        """Start criu before :meth:`skeleton`, so that pages can be staged in it. The images may be those of a
-        pre-copy.
+        """Start criu early, so that the job's pages can be loaded into its memory, from where the restored
+        tasks inherit them. The images may be those of a pre-copy.
         """
         staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
@@ -228,7 +230,8 @@ class TreeRestore:
 
     @contextmanager
     def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
-        """Start criu, and yield sinks that stage the pages which forked processes share.
+        """Start criu, and yield a writer for each group of processes that share pages after a fork. It loads
+        those pages into criu, so that the restored processes inherit them and share them again.
 
         Call it after :meth:`prepare`, with the streams that :meth:`image_sinks` was not given.
         """
@@ -265,13 +268,15 @@ class TreeRestore:
         return self._session
 
     def discard_images(self, metadata: Mapping[str, Any]) -> None:
-        """Drop the images, to make room for later ones of the same tree. Staged pages stay."""
+        """Delete criu's images, to make room for those of a later dump of the same tree. Pages that are
+        already loaded for the restore stay.
+        """
         self._close_sinks()
         skeleton.remove_images(self.images)
         self._load_metadata(metadata)
 
     def prepare(self, write_file: WriteStoredFile, tag: str) -> None:
-        """Repair the job's files and adapt the images to them."""
+        """Create or repair the files that the job had open, as planned, and adapt criu's images to them."""
         self._close_sinks()
         self._require_trust(self._target.images_need_trust(self.images, self.owner))
         _refuse(self._target.confine(self.images, self._limits.go))
@@ -338,13 +343,16 @@ class TreeRestore:
         network_lock.lock(self.images, self._table)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
-        """After :meth:`skeleton`, reset the connections with these local and remote ports."""
+        """Reset the restored TCP connections with these local and remote ports, whose other end is outside
+        the job. Call it after :meth:`skeleton`.
+        """
         with self._target.network():
             self.notes += resets.reset(self.images, {(local, remote) for local, remote in connections})
 
     def unlock(self) -> None:
-        """Unlock the connections. Call it as soon as the other ends exist: while they are locked, the
-        kernel's retransmission backoff keeps growing."""
+        """Stop dropping the packets of the restored TCP connections. Call it as soon as their other ends
+        exist: until then, the kernel's retransmission backoff keeps growing.
+        """
         if self._table:
             network_lock.release(self._table)
         else:
@@ -353,18 +361,22 @@ class TreeRestore:
         self._locked = False
 
     def sinks(self) -> dict[str, NumaPlacingSink]:
-        """Return the sink that writes the pages of each process, by stream name."""
+        """Return, for each restored process, an object that writes pages into its memory, by the name under
+        which the snapshot stores those pages.
+        """
         return {f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
-        """After :meth:`skeleton`, write the staged pages that were not remapped; see
-        :meth:`PageStaging.fill`.
+        """Write into the rebuilt processes those pages that were fetched early, but that they could not
+        inherit from criu. Call it after :meth:`skeleton`; see :meth:`PageStaging.fill`.
         """
         if self._staging:
             self._staging.fill(runs)
 
     def detach(self) -> tree.Tree:
-        """Let criu finish. The tasks stay stopped, and the sockets locked by `table`."""
+        """Let criu finish and exit. The tasks stay stopped, and a migration's nftables table goes on dropping
+        their packets.
+        """
         assert self._session is not None and self.launched is not None
         self._close_sinks()
         if self._locked and not self._table:
@@ -395,14 +407,18 @@ class TreeRestore:
         return restored.root.pid
 
     def release(self) -> None:
-        """After :meth:`go` on all trees, resume anything that waited for the others. A no-op here."""
+        """Resume what had to wait until all trees of the job were restored. Only a tree with GPUs has any
+        such thing, so this does nothing.
+        """
 
     def _resume(self, restored: tree.Tree) -> None:
         stopped_before = {m.pid for m in restored.living if m.ns_pid in self._metadata["stopped_before"]}
         tree.resume(restored.members, frozenset(stopped_before))
 
     def end(self) -> None:
-        """Remove the work files; the job is not touched. Until then the guard would kill it."""
+        """Remove the restore's work files, and leave the job as it is. Until this is called, the guard would
+        kill the job if we died.
+        """
         if self._went and self._guard is not None:
             self._guard.record_resumed()
         self._files.end(went=self._went)

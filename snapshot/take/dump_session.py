@@ -1,4 +1,6 @@
-"""The criu session that dumps one tree: its start, its callbacks, the hold socket, and aborting it."""
+"""The criu session that dumps one tree: starting criu, answering its callbacks, keeping it waiting while we
+copy pages, and aborting it.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,8 @@ class DumpSession:
     Each may raise CriuFailedError, CriuDiedError or CriuTimeoutError.
 
     :param session: a criu that has been asked for a dump.
-    :param hold: our end of the hold socket, on which the plugin waits while we copy pages.
+    :param hold: our end of the socket on which our criu plugin waits, with the tasks still stopped, while we
+        copy the pages of processes that got no shadow.
     """
 
     def __init__(self, session: CriuSession, hold: socket.socket) -> None:
@@ -57,8 +60,10 @@ class DumpSession:
         """Start criu in the tree's namespaces and request a dump. The job is untouched until :meth:`freeze`.
 
         :param folder: where criu writes its images and log.
-        :param journal: descriptor of the shadow journal.
-        :param flags: descriptor of the table of mapping flags.
+        :param journal: descriptor of the file in which our criu plugin records its steps in making the
+            shadows.
+        :param flags: descriptor of the table of the flags of the job's memory mappings, which we share with
+            our criu plugin.
         :param started: called with the pid of criu's process group before criu gets the request.
         """
         hold, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -116,7 +121,8 @@ class DumpSession:
         self._session.run_until("post-dump", limit)
 
     def make_shadows(self, time_left: Callable[[], timedelta], copy_held: Callable[[], None]) -> None:
-        """Answer post-dump, so that criu's exit hook makes the shadows, and wait for criu to finish.
+        """Answer criu's `post-dump` callback, so that our plugin forks the shadows as criu exits, and wait
+        for criu to finish.
 
         :param time_left: returns the limit for the next wait.
         :param copy_held: called if a process got no shadow. criu holds the tasks until it returns.
@@ -126,14 +132,16 @@ class DumpSession:
             self.release(time_left)
 
     def accept(self, time_left: Callable[[], timedelta]) -> bool:
-        """Answer criu's `post-dump` callback. Return True if our plugin's exit hook now holds the tasks,
-        False if criu has finished.
+        """Answer criu's `post-dump` callback, so that our plugin forks the shadows. Return True if the plugin
+        keeps the tasks stopped for us to copy pages, False if criu has finished.
         """
         self._session.answer(True)
         return self._wait_for_hold_or_exit(time_left)
 
     def release(self, time_left: Callable[[], timedelta]) -> None:
-        """Tell our plugin's exit hook to release the tasks, and wait for criu to finish."""
+        """Tell our criu plugin, which has kept the tasks stopped while we copied pages, to release them, and
+        wait for criu to finish.
+        """
         try:
             self._hold.send(b"G")
         except OSError:
@@ -180,6 +188,6 @@ class DumpSession:
             raise error if isinstance(error, CriuDiedError) else self._session.death() from error
 
     def close(self) -> None:
-        """Close both sockets and reap criu."""
+        """Close our sockets to criu and to our plugin in it, and reap criu."""
         self._hold.close()  # first: criu can't exit while the plugin waits here
         self._session.close()

@@ -1,4 +1,6 @@
-"""Restoring a tree's GPU state after both its take and its cw-gpu helper died: the work of `gpu-back`."""
+"""Copying a tree's GPU memory back to the GPUs after both its take and cw-gpu, our helper that calls the
+driver, have died. This is what `cw-snapshot gpu-back` does.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,8 @@ def cuda_processes(tree: Tree) -> list[int]:
 
 
 def restore_gpu_state(tree: Tree) -> list[int]:
-    """Resume a tree's CUDA processes with their GPU memory, from any state. Returns their pids.
+    """Resume a tree's CUDA processes with their GPU memory, at whatever step an interrupted take has left
+    them. Returns their pids.
 
     :raises TreeBusyError, GpuHeldError: somebody else is already doing so.
     :raises GpuMemoryGoneError: others use their GPU memory.

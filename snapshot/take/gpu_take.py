@@ -47,18 +47,19 @@ from cw_snapshot.snapshot.work_folder import registration_lock
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
-"""Time limit for queued GPU work to finish."""
+"""How long a take waits for the job's queued GPU work to finish."""
 _THREADS = timedelta(seconds=10)
 
 
 @dataclass(slots=True)
 class GpuPauseTimes(PauseTimes):
-    """Seconds since the GPU lock was requested. A GPU job's pause starts there and ends when its GPU memory
-    is back."""
+    """When each point of a GPU job's pause was reached, in seconds since we asked the driver to block GPU
+    calls. The pause starts there, and ends when the GPU memory is back.
+    """
 
     locked: float = 0.0
     held: float = 0.0
-    """When the GPU memory had been copied to host memory."""
+    """Seconds into the pause at which the job's GPU memory had been copied to host memory."""
 
     def to_json(self) -> dict[str, float]:
         return {**PauseTimes.to_json(self), "locked": round(self.locked, 6), "held": round(self.held, 6)}
@@ -71,10 +72,14 @@ def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevi
 
 
 class GpuTreeTake(TreeTake):
-    """A :class:`TreeTake` of a tree that may use GPUs."""
+    """The take of a tree that may use GPUs: it moves GPU memory to the host before the dump, and back
+    afterwards.
+    """
 
     _gpu: GpuBackend = NoGpu()
-    """Holds the processes that use GPUs, until everything is restored."""
+    """The backend through which the GPU driver controls the job's GPU processes, until their GPU state is
+    back.
+    """
     _lost: CwError | None = None
     """The error that says the GPU state is lost. It is raised at the end, because the snapshot may still
     become durable.
@@ -174,7 +179,9 @@ class GpuTreeTake(TreeTake):
         self.release()
 
     def restore(self) -> None:
-        """Resume the job and restore its GPU memory. Threads stay held and calls stay blocked."""
+        """Copy the job's memory back to the GPUs after the dump. Only the driver's thread runs in each
+        process: the job's own threads and GPU calls wait for :meth:`release`.
+        """
         # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
         self._shrinking = frozenset(map(int, self._gpu.pids))
         # Without it a thread may crash before the GPU memory is back, but the job must resume.

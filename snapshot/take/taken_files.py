@@ -39,8 +39,8 @@ class TakenFiles:
 
     :param root: our path to the job's file system root.
     :param goes_on: the job keeps running after the take.
-    :param carry_size: bytes of large written files to copy. None for a migration, which does not have to show
-        later that they are unchanged.
+    :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot. None
+        for a migration, which does not have to show later that they are unchanged.
     """
 
     def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
@@ -55,11 +55,15 @@ class TakenFiles:
         self._copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         self._held: list[file_records.FileRecord] = []
-        """The job's files that come with the container's changes, and need no other evidence."""
+        """The job's open or mapped files that are stored anyway, among the files that its container has
+        written. So nothing else is recorded to check their content.
+        """
         self._locked: list[str] = []
         self._opens: dict[str, int] = {}
         self.is_own_folder: dict[str, bool] = {}
-        """What is known of the temporary folders; see :class:`TemporaryFolderSearch`."""
+        """For each temporary folder examined so far, whether it is the job's own; see
+        :class:`TemporaryFolderSearch`.
+        """
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
 
@@ -68,11 +72,12 @@ class TakenFiles:
         return self._changes.preflight() if self._changes else []
 
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
-        """Return the bytes of large written files that the pause will probably copy."""
+        """Estimate how many bytes of large files that the job writes will be copied during the pause."""
         return self._large.predict(processes, outputs_of(job.stdio))
 
     def prepare(self, images: Path, mapped: Collection[str]) -> None:
-        """Before the pause, prefetch large files and the files that a container has written.
+        """Before the pause, read ahead the job's large written files and the files that its container has
+        written, so that the pause has less to copy.
 
         :param mapped: files that are mapped shared and writable.
         """
@@ -83,8 +88,8 @@ class TakenFiles:
             self._large.write_protect(mapped)
 
     def start_catch_up(self) -> None:
-        """Start reading, in the background, what a container has written since the prefetch. The job must be
-        stopped.
+        """Start reading, in the background, what a container has written since we read its files before the
+        pause. The job must be stopped.
         """
         if self._changes:
             self._changes.start_final_scan()
@@ -108,7 +113,9 @@ class TakenFiles:
         )
 
     def capture(self, images: Path, job: RootProcessInfo, tree: Tree) -> dict[str, FileContents]:
-        """Right after the pause, return the file contents to store, by stream name."""
+        """Right after the pause, return the contents of the job's files that go into the snapshot, by the
+        name under which each is stored.
+        """
         outputs = outputs_of(job.stdio)
         self._add_log(images, job)
         with self._holding:
@@ -131,13 +138,17 @@ class TakenFiles:
     def copy_libraries(
         self, images: Path, members: Iterable[TreeProcess], budget: int
     ) -> dict[str, LibrarySource]:
-        """Return the mapped libraries to store, by stream name. Read them before :meth:`complete`."""
+        """Return the job's mapped shared libraries that go into the snapshot, by the name under which each is
+        stored. Read them before :meth:`complete`.
+        """
         if isinstance(self._root, ContainerRoot):
             return {}
         return self._copies.open(images, members, self._evidence.records, budget)
 
     def complete(self, job: RootProcessInfo) -> list[Finding]:
-        """Finish :attr:`records`, and return the findings that would prevent a restore."""
+        """Finish the snapshot's records of the job's files after the pause, and return the findings that
+        would prevent a restore.
+        """
         self.records = file_evidence.add_digests(self._evidence, self._root)
         copied = self._copies.copied
         needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
@@ -171,7 +182,7 @@ class TakenFiles:
         return self._copies.metadata()
 
     def close(self) -> None:
-        """End any work in the background."""
+        """End any background reading of the job's files."""
         self._holding.close()
         self._copies.close()
         if self._changes:

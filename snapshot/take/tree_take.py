@@ -67,7 +67,9 @@ from cw_snapshot.snapshot.tuning.capture import TuningCapture
 from cw_snapshot.snapshot.work_folder import WorkFolder
 
 _SPARE_ROOM = 1024
-"""Room for processes that start between preflight and the stop."""
+"""Extra entries in the table that records the shadows, for processes that start between preflight and the
+pause.
+"""
 
 
 class TreeTake:
@@ -77,9 +79,9 @@ class TreeTake:
     :param name: this take's name, unique on the node; names its work folder.
     :param log_level: criu's log level.
     :param guard_log: file in which the guard logs its actions, if any.
-    :param fault: test switch for the shadow maker.
+    :param fault: for tests: a failure to inject into the code that forks the shadows.
     :param alone: the tree is the whole job.
-    :param carry_size: see :class:`TakenFiles`.
+    :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot.
     :param library_bytes: the budget for copies of mapped libraries.
     """
 
@@ -109,7 +111,7 @@ class TreeTake:
         self._fault, self._alone = fault, alone
         ours = trees.root_folder(tree.root.pid)
         self.container = container = container_of(tree.root.pid)
-        """The container that the tree runs in, if we are outside."""
+        """The container that the tree runs in; None if it has none, or if we run inside it too."""
         self._root_dir = root_of(tree.root.pid, container) if container else ours
         self._space = 0
         self._namespaces: HeldNamespaces | None = None
@@ -131,13 +133,17 @@ class TreeTake:
         self._to_repair = False
         self._paused_for = timedelta()
         self._resumed_by_others: frozenset[int] = frozenset()
-        """Pids that :meth:`go` sends no SIGCONT, because cw-gpu resumes them."""
+        """The pids to which we send no SIGCONT at the end of the pause, because cw-gpu, our helper for the
+        GPU driver, resumes them.
+        """
         self._shrinking: frozenset[int] = frozenset()
         """Pids whose shadows free their pages as they are read."""
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
-        """Processes whose pages were read during the stop, and why."""
+        """The processes that got no shadow, so that their pages were copied during the pause, each with the
+        reason.
+        """
         self.gpu_bytes = 0
         """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
         self.large_file_bytes = 0
@@ -182,7 +188,9 @@ class TreeTake:
         return self._work, self._guard
 
     def open(self) -> None:
-        """Start criu and hold it at pre-dump. Do the slow inspection while the job still runs."""
+        """Start criu and keep it waiting at its `pre-dump` callback. Inspect the job's processes, which is
+        slow, while they still run.
+        """
         self._namespaces = self._namespaces or hold_namespaces(self.tree, self.container)
         images.load_messages()
         work, guard = self.claim()
@@ -228,7 +236,9 @@ class TreeTake:
         self._stopped = True
 
     def skeleton(self) -> None:
-        """Let criu dump, then read the state that needs a stopped job. criu waits in post-dump."""
+        """Let criu dump the skeleton, then record what can only be read while the job is stopped, such as the
+        state of its files. criu then waits at its `post-dump` callback.
+        """
         session = self._running_session
         self._files.start_catch_up()
         orphans.write(self._images, self.tree)
@@ -248,7 +258,7 @@ class TreeTake:
         self._namespaces.check_unchanged()
 
     def _time_left(self, limit: timedelta) -> timedelta:
-        """Return what is left of the pause, at most `limit`."""
+        """Return how much longer the pause may last, but at most `limit`."""
         if self._limits.pause is None:
             return limit
         return min(limit, self.times.remaining(self._limits.pause))
@@ -269,8 +279,9 @@ class TreeTake:
         self._files.at_stop(self._images, lambda: self._time_left(timedelta.max))
 
     def shadow(self) -> None:
-        """Answer post-dump: criu's exit hook makes the shadows, then criu is done. If a shadow can't be made,
-        the pages are copied while criu still holds the task."""
+        """Let our criu plugin fork a shadow of each process, after which criu exits. If a shadow can't be
+        made, that process's pages are copied while criu still keeps it stopped.
+        """
         journal, session = self._journal, self._running_session
         assert journal is not None and self._watch is not None
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
@@ -297,7 +308,8 @@ class TreeTake:
             self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
 
     def page_streams(self) -> list[TakeStream]:
-        """Return the memory streams while the job is still stopped; :meth:`streams` then leaves them out.
+        """Return each process's memory as a stream to store while the job is still stopped; :meth:`streams`
+        then leaves these out.
 
         The shadows free each page once it is read. This is for jobs whose shadows might exceed a memory
         limit.
@@ -337,8 +349,8 @@ class TreeTake:
     # -- after the pause ----------------------------------------------------------------
 
     def streams(self) -> list[TakeStream]:
-        """Return all streams that the repository has to store. Those of memory can be read until
-        :meth:`end`.
+        """Return everything of this tree that the repository has to store, as named byte streams: criu's
+        images, the job's files and each process's memory. The memory can be read until :meth:`end`.
         """
         assert self._journal is not None and self._root_facts is not None
         if (allowed := self._limits.pause) is not None and self._paused_for > allowed:
@@ -362,11 +374,13 @@ class TreeTake:
 
     @property
     def extra_memory_bytes(self) -> int:
-        """The memory that the shadows were using when they were dropped, in bytes."""
+        """The bytes of memory that the shadows were using when they were killed."""
         return self._pages.extra_memory_bytes if self._pages else 0
 
     def metadata(self) -> dict[str, Any]:
-        """Build the manifest's metadata, including the digests that could wait until after the pause."""
+        """Build the tree's metadata for its manifest, including the hashes of files that could wait until
+        after the pause.
+        """
         assert self._root_facts is not None and self._pages is not None and self._namespaces is not None
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
@@ -442,7 +456,9 @@ class TreeTake:
 
 
 def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySource]) -> list[TakeStream]:
-    """Return a stream for each of criu's image files in `folder`, and for each of the job's `contents`."""
+    """Return a named byte stream to store for each of criu's image files in `folder`, and for each file or
+    library of the job in `contents`.
+    """
     files = {f"image/{path.name}": path for path in sorted(folder.glob("*.img"))}
     families = sorted((folder / family_images.FOLDER).glob("*.img"))
     files |= {f"{family_images.FOLDER}/{path.name}": path for path in families}

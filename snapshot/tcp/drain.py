@@ -24,14 +24,14 @@ from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd,
 
 _POLL_INTERVAL = timedelta(milliseconds=5)
 _STALL_TIMEOUT = timedelta(milliseconds=1500)
-"""How long we wait for a queue that does not get shorter. A handshake that met a full queue is repeated after
-one second.
+"""How long we wait for a listener's accept queue that does not get shorter. A handshake that met a full queue
+is repeated after one second.
 """
 
 
 class AcceptQueueDrain:
-    """Holds back new connections to one tree's listeners, so that their queues run empty. An nftables table
-    drops the SYNs, which clients repeat.
+    """Holds back new connections to one tree's listeners, so that their accept queues run empty. An nftables
+    table drops the SYNs, which clients repeat.
 
     :param kind: `take`, or `move` for a migration. Empty for a dump that is never restored: then nothing is
         done.
@@ -46,16 +46,17 @@ class AcceptQueueDrain:
         self._space: BinaryIO | None = None
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
-        """The inodes of the listeners that the table covers."""
+        """The inodes of the listening sockets whose incoming SYNs our nftables table drops."""
         self._since = 0.0
         self._receivers: set[PortPair] = set()
         self.facts: DumpedConnections = {}
-        """The result of :meth:`check`, as JSON: the connection ends in transit (`unheld`), and the
-        `addresses` of the tree's connections.
+        """What :meth:`check` found after the dump, as JSON: the connection ends that no descriptor holds, so
+        that criu left them out (`unheld`), and the local `addresses` of the tree's connections.
         """
 
     def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
-        """Create the table, and give the running job time to accept the connections that wait. Idempotent.
+        """Create the nftables table that drops new SYNs, and give the running job time to accept the
+        connections that already wait. Idempotent.
 
         :param announce: gets the table's name before it exists.
         """
@@ -94,8 +95,9 @@ class AcceptQueueDrain:
             time.sleep(_POLL_INTERVAL.total_seconds())
 
     def check(self, folder: Path, root_pid: int) -> None:
-        """Find the connection ends that criu has left out. Call it after the dump, while criu's network lock
-        is in place.
+        """Find the TCP connection ends that criu has left out because no descriptor holds them: not yet
+        accepted, or closed with data to deliver. Call it after the dump, while criu still blocks the job's
+        packets.
 
         :raises ConnectionInTransitError: the tree has the other end of one.
         """
@@ -121,15 +123,16 @@ class AcceptQueueDrain:
         self.facts = {"unheld": found, "addresses": [str(unmapped(a)) for a in map(from_words, words) if a]}
 
     def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
-        """Abort if this tree expects data from one of these connection ends. Call it after :meth:`check`.
+        """Abort if this tree expects data from one of these TCP connection ends, which another tree's dump
+        has left out because no descriptor holds them. Call it after :meth:`check`.
 
         :raises ConnectionInTransitError: the tree has the other end of one of these.
         """
         in_transit.refuse(in_transit.awaited(ends, self._receivers))
 
     def hand_over(self) -> None:
-        """Forget the table, because another of the same name has replaced it, and that one is not ours to
-        delete.
+        """Forget our nftables table that drops SYNs, because another of the same name has replaced it, and
+        that one is not ours to delete.
         """
         self._listeners = set()
 
@@ -166,8 +169,8 @@ def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, al
 
 
 def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
-    """Abort if a tree that is stopped but not dumped expects data from one of these connection ends. The tree
-    must be in our network namespace.
+    """Abort if a tree that is stopped but not dumped expects data from one of these TCP connection ends,
+    which another tree's dump has left out. The tree must be in our network namespace.
 
     :raises ConnectionInTransitError: it has the other end of one of these.
     """

@@ -17,7 +17,8 @@ from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpS
 
 PortPair = tuple[int, int]
 """The local and the remote port of a connection. They identify it well enough, and unlike its addresses they
-are the same on both sides of our redirects."""
+are the same before and after our address translation.
+"""
 
 
 class ConnectionInTransitError(CwError):
@@ -42,9 +43,11 @@ class InTransitEnd(NamedTuple):
     queued: bool
     """Whether it waits to be accepted; otherwise it is closed."""
     complete: bool
-    """Whether it is queued and its client has closed, so that the client may have exited."""
+    """Whether this connection waits to be accepted although its client has already closed it, and so may have
+    exited.
+    """
     empty: bool
-    """Nothing but a FIN is left to read or to deliver."""
+    """Whether this connection end has nothing but a FIN left to read or to deliver."""
 
     @property
     def other_end(self) -> PortPair:
@@ -62,10 +65,12 @@ class InTransitEnd(NamedTuple):
 
 
 class DumpedConnections(TypedDict, total=False):
-    """What a tree's dump has found out about its TCP connections; it crosses the wire."""
+    """What a tree's dump has found out about its TCP connections; it is sent to the coordinator."""
 
     unheld: list[Any]
-    """The connection ends that the dump has left out; each is an `InTransitEnd` as a list."""
+    """The TCP connection ends that the dump has left out because no descriptor holds them: not yet accepted,
+    or closed. Each is an `InTransitEnd` as a list.
+    """
     addresses: list[str]
     """The local addresses of the tree's connections."""
 
@@ -107,19 +112,23 @@ def tcp_sockets_in_images(folder: Path) -> list[Any]:
 
 
 def receiving(sockets: Iterable[Any]) -> set[PortPair]:
-    """Return the ports of those sockets from :func:`tcp_sockets_in_images` that expect more from their other
-    end.
+    """Return the local and remote port of each TCP socket from criu's images that may still receive data from
+    its other end.
     """
     return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
 
 
 def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> Iterator[InTransitEnd]:
-    """Yield the connection ends whose other end is among the `receivers`."""
+    """Yield those connection ends, left out of a dump, whose other end still expects data. `receivers` has
+    the ports of the sockets that do.
+    """
     return (one for one in unheld if one.other_end in receivers)
 
 
 def refuse(unheld: Iterable[InTransitEnd]) -> None:
-    """Raise :class:`ConnectionInTransitError` if there is any connection end in `unheld`."""
+    """Raise :class:`ConnectionInTransitError` if `unheld`, the job's connection ends that a dump can't save,
+    is not empty.
+    """
     if lines := evidence_lines(list(unheld)):
         raise ConnectionInTransitError(evidence=lines)
 

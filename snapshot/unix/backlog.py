@@ -23,12 +23,18 @@ from cw_snapshot.snapshot.timing import TakeLimits
 from cw_snapshot.snapshot.unix import diag
 
 _ACCEPT_TIMEOUT = timedelta(seconds=2.5)
-"""How long the job may take to accept, in a take that has no limit on its pause."""
+"""How long the job may take to accept its waiting unix connections, in a take that has no limit on
+its pause.
+"""
 _MULTI_TREE_ACCEPT_TIMEOUT = timedelta(seconds=1)
-"""The most time to accept in a job with several trees, since the other trees are paused meanwhile."""
+"""The most time that a tree gets to accept its waiting unix connections if the job has several trees, since
+the others are paused meanwhile.
+"""
 _WAITS = (call_number("wait4"), call_number("waitid"))
 _TURN = timedelta(milliseconds=20)
-"""How long the server processes run alone in each round, and then the whole job."""
+"""The length of each turn that a stopped job gets to accept its waiting unix connections: first only the
+listening processes run for this long, then the whole job.
+"""
 _POLL = timedelta(microseconds=200)
 
 
@@ -46,7 +52,9 @@ class NotAcceptedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class _BlockedListener:
-    """A listener of the job, and the clients whose data a dump would lose."""
+    """A listening unix socket of the job, and its clients that are not yet accepted, whose data a dump would
+    lose.
+    """
 
     listener: diag.UnixSocket
     clients: frozenset[int]
@@ -101,8 +109,8 @@ def stop(
 
 
 def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list[TreeProcess]:
-    """Return the processes to resume, parents first: the servers, and the children of those that would notice
-    a stopped child.
+    """Return the processes to resume so that waiting unix connections get accepted, parents first: the
+    listening ones, and the children of any that would notice a stopped child.
     """
     found, watched = [], set[int]()
     for member in tree.living:

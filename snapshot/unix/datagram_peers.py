@@ -27,7 +27,9 @@ from cw_snapshot.snapshot.unix.peer_images import EXTERNAL
 
 _CAPABILITY_VERSION_3 = 0x20080522
 _CAPABILITIES = struct.Struct("=6I")
-"""Effective, permitted and inheritable: their low words, then their high ones (capset(2))."""
+"""The layout of the data of capset(2): the low words of the effective, permitted and inheritable sets, then
+their high words.
+"""
 
 
 def paths(folder: Path) -> list[str]:

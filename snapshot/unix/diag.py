@@ -12,11 +12,15 @@ from dataclasses import dataclass
 from cw_snapshot.snapshot.kernel.net import netlink
 
 ESTABLISHED, LISTEN = 1, 10
-"""include/net/tcp_states.h."""
+"""The kernel's numbers for a connected and a listening socket, which unix sockets share with TCP
+(include/net/tcp_states.h).
+"""
 ANY_STATE = 0xFFFFFFFF
 
 _SHOW = 0x01 | 0x04 | 0x08 | 0x10
-"""UDIAG_SHOW_NAME, _PEER, _ICONS and _RQLEN."""
+"""The flags that ask sock_diag for a unix socket's name, peer, unaccepted connections and queue lengths:
+UDIAG_SHOW_NAME, _PEER, _ICONS and _RQLEN.
+"""
 _NAME, _PEER, _ICONS, _RQLEN, _SHUTDOWN = 0, 2, 3, 4, 6
 _REQUEST = struct.Struct("=BBHIIIII")
 _MESSAGE = struct.Struct("=xBBxI8x")

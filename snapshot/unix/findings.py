@@ -19,7 +19,9 @@ from cw_snapshot.snapshot.unix.borrowed import borrow
 from cw_snapshot.snapshot.unix.diag import UnixSocket
 
 REFUSED, CLOSED = "unix-outside", "unix-closed"
-"""The codes of the findings."""
+"""The finding codes for a unix connection that leaves the job: one that refuses the take, and one that a
+restored job will find closed.
+"""
 
 _RECONNECTING = re.compile(
     r"/var/lib/sss/pipes/nss|/dev/log|/var/lib/samba/winbindd_privileged/pipe|/tmp/\.winbindd/pipe"
@@ -44,7 +46,7 @@ class ExternalConnection:
     stdio: bool = False
     peer_name: bytes = b""
     program: str = ""
-    """The process that listened or connected there, if we can see it."""
+    """The process outside the job at the other end of the connection, if we can see it."""
     descriptors_in_flight: bool = False
 
 

@@ -1,4 +1,5 @@
-"""Connects the unix sockets in criu's images, which criu dumped without their other ends.
+"""Fills in the other end of each unix socket in criu's images, since we make criu dump the sockets without
+their peers.
 
 criu_cow_c/dump_fixes/unix_peers.c has hidden those, and recorded them. A connection to a process outside the
 job stays as criu saw it: closed by the other end, with what the job had not read yet.
@@ -20,7 +21,9 @@ from cw_snapshot.snapshot.unix.backlog import NotAcceptedError
 from cw_snapshot.snapshot.unix.findings import CLOSED
 
 EXTERNAL = 1
-"""USK_EXTERN (criu/sk-unix.c): the entry only names a datagram socket outside the job."""
+"""criu's flag USK_EXTERN (criu/sk-unix.c), for an entry in its images that only names a datagram socket
+outside the job.
+"""
 
 _PEERS_FILE = "unix-peers"
 _PEER_NAME = 0x7000
@@ -104,8 +107,8 @@ def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
 
 
 def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
-    """Order the entries so that each socket follows its peer, since criu looks for the peer among the earlier
-    ones (criu/sk-unix.c, try_resolve_unix_peer).
+    """Order the unix socket entries of criu's images so that each socket follows its peer, since criu looks
+    for the peer among the earlier ones (criu/sk-unix.c, try_resolve_unix_peer).
     """
     left, ordered = dict(sockets), list[Any]()
     for first in sockets:

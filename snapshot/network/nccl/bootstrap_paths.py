@@ -24,7 +24,9 @@ from cw_snapshot.snapshot.network.nccl.control import NcclRanks, NcclStatus, set
 
 _DEFAULT_NIC_FILTER = "^lo,docker,virbr"
 _RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER: no socket stays in TIME_WAIT, on a port that a restore may need."""
+"""The SO_LINGER value that makes close send a reset, so that no socket stays in TIME_WAIT on a port that a
+restore may need.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +38,8 @@ class BootstrapGroup:
     statuses: Sequence[NcclStatus]
     address: str
     listeners: Mapping[str, tuple[str, int]]
-    """The address and port of our test listener on each NIC. The one at `address` has the empty name, and is
-    missing if that address is gone.
+    """The address and port of our test listener on each NIC, by the NIC's name. The listener at the ranks'
+    original bootstrap address has the empty name, and is missing if that address is gone.
     """
     token: str
     """The random text that the listeners send. It identifies them, since another machine may have the same
@@ -54,8 +56,8 @@ class BootstrapGroup:
         }
 
     def reachable_nics(self, targets: Mapping[str, Sequence[Any]], timeout: timedelta) -> list[str]:
-        """Connect to each NIC's target (address, port and token), and return the NICs on which the right
-        token came back.
+        """Connect to another node's test listener on each NIC, given its address, port and identifying token,
+        and return the NICs on which the right token came back.
         """
 
         def answers(nic: str) -> bool:
@@ -93,8 +95,9 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
 
 
 def _bootstrap_address(status: NcclStatus) -> str:
-    """Return the address at which a rank's NCCL bootstraps. An older library does not report it; then use the
-    address with the most listeners, since NCCL keeps several there for each communicator.
+    """Return the address at which a rank's NCCL bootstraps. An older version of our libcwnccl.so does not
+    report it; then use the address with the most listeners, since NCCL keeps several there for each
+    communicator.
     """
     if "address" in status:
         return str(status["address"])

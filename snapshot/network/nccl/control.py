@@ -32,7 +32,9 @@ _FIELDS = {
     "verbs": bool,
 }
 _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": str}
-"""The fields of a status that older versions of the library lack."""
+"""The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
+status.
+"""
 POLL_SECONDS = 0.01
 _LONGEST_POLL_SECONDS = 0.2
 
@@ -49,8 +51,8 @@ class NcclFailedError(CwError):
 
 
 def validate_status(answer: NcclStatus) -> NcclStatus:
-    """Validate a process's answer, and return its known fields. A job can answer anything, and parts of its
-    answer go into commands to other processes.
+    """Validate the status that our NCCL wrapper in a process has reported, and return its known fields. A job
+    can answer anything, and parts of its answer go into commands to other processes.
 
     :raises ValueError: the answer is not a status of libcwnccl.so.
     """
@@ -73,8 +75,8 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
 
 
 def settings_of(status: NcclStatus) -> Mapping[str, str]:
-    """Return NCCL's environment variables in a process. An older library does not report them: then return
-    those that the process started with.
+    """Return NCCL's environment variables in a process. An older version of our libcwnccl.so does not report
+    them: then return those that the process started with.
     """
     if "settings" in status:
         return dict(status["settings"])
@@ -85,7 +87,9 @@ def settings_of(status: NcclStatus) -> Mapping[str, str]:
 
 
 class NcclRanks:
-    """The processes among `pids` that have created an NCCL communicator through our library."""
+    """Sends commands to those processes among `pids` that have created an NCCL communicator through
+    libcwnccl.so, our wrapper of NCCL.
+    """
 
     def __init__(self, pids: Iterable[int]) -> None:
         # Parents come first. A child that has just been forked still holds its parent's socket.
@@ -96,8 +100,8 @@ class NcclRanks:
         self.pids = list(owners.values())
 
     def send(self, command: str, values: Sequence[Mapping[str, object]] = ()) -> list[NcclStatus]:
-        """Send a command to each process, followed by that process's `values` as NAME=VALUE words, and return
-        the statuses.
+        """Send a command to our NCCL wrapper in each process, followed by that process's `values` as
+        NAME=VALUE words, and return the status that each reports.
 
         :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
         """
@@ -114,7 +118,9 @@ class NcclRanks:
 
     @contextmanager
     def lease_renewed(self, every: timedelta) -> Iterator[None]:
-        """Keep renewing the lease with which the ranks are paused, until the block ends."""
+        """Keep telling the paused ranks to stay paused, until the block ends. Without these renewals they
+        resume by themselves after a time.
+        """
         over = threading.Event()
 
         def renew() -> None:
@@ -146,7 +152,8 @@ class NcclRanks:
     ) -> None:
         """Tell NCCL and our net plugin the new addresses of their node and their peers, after a restore.
 
-        The tables are those of an :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
+        The arguments map old addresses to new ones, like those of an
+        :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
         """
         self.send(
             "move",

@@ -25,7 +25,9 @@ from cw_snapshot._system.libc import setns
 from cw_snapshot.errors import CwError
 
 _ROW = re.compile(rb"^(?:\S+ +){3}(\S+) +(?:\S+ +){2}(\d+) (@cwsnap-([a-z]+)-\d{1,20})$", re.MULTILINE)
-"""Flags, inode, name and kind in /proc/net/unix (proc_net(5)), where other names may hold any bytes."""
+"""Matches the line of one of our control sockets in /proc/net/unix (proc_net(5)), and captures its flags,
+inode, name and which of our libraries it belongs to. Other names there may hold any bytes.
+"""
 _LISTENS = b"00010000"
 _MAX_ANSWER_BYTES = 4 << 20
 """The size limit of an answer in bytes, enough for about 30,000 lanes (a lane is one path to a peer)."""
@@ -52,15 +54,17 @@ class PluginRefusedError(CwError):
 
 
 def control_socket(pid: int, kind: str = "net") -> str | None:
-    """Return the name of a process's control socket; None if the process does not use the plugin, or has
-    exited.
+    """Return the name of the unix socket on which our NCCL net plugin takes commands in a process; None if
+    the process does not use the plugin, or has exited.
     """
     found = _find(pid, kind)
     return found[1] if found else None
 
 
 def _find(pid: int, kind: str) -> tuple[str, str] | None:
-    """Return the inode and name of a process's control socket, or None."""
+    """Return the inode and name of the unix socket on which one of our NCCL libraries takes commands in a
+    process, or None.
+    """
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
         if rows := [row for row in rows if row[3].decode() == kind]:
@@ -84,7 +88,8 @@ def _sockets(pid: int) -> Iterator[str]:
 def request(
     pid: int, line: str, patience: timedelta = timedelta(seconds=5), *, kind: str = "net"
 ) -> dict[str, Any] | None:
-    """Send one command to the plugin in a process, and return its answer; None if the process has no plugin.
+    """Send one command to our NCCL net plugin in a process, and return its answer; None if the process has no
+    plugin.
 
     :param patience: time limit for the whole answer.
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
@@ -144,7 +149,7 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
 
 
 def parse_answer(line: bytes) -> dict[str, Any]:
-    """Parse one line from the plugin as a JSON object.
+    """Parse one line from our NCCL net plugin as a JSON object.
 
     :raises ValueError: the line is not a JSON object, or is nested deeper than any of the plugin's.
     """

@@ -26,7 +26,9 @@ VIEW_CHAINS = {
     "as_sent": "filter hook output priority 1",
     "as_answered": "filter hook input priority -1",
 }
-"""The netfilter hook of each chain that :func:`view_rules` fills."""
+"""The netfilter hook of each nftables chain that gives redirected packets their socket's addresses, so that
+criu's rules for blocking a connection match them (:func:`view_rules`).
+"""
 
 
 class TranslationFailedError(CwError):
@@ -66,7 +68,8 @@ def port_rule(ip: str, port: Redirect) -> str:
 
 
 def rules(name: str, targets: Mapping[str, str]) -> str:
-    """Return the nft commands that recreate the table. With nothing to translate, they delete it.
+    """Return the nft commands that recreate the table that redirects a restored job's old addresses to its
+    new ones. With nothing to translate, they delete it.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
     """
@@ -106,14 +109,16 @@ _PREFIX = "cw-snapshot-"
 
 
 def table_name(job: str) -> str:
-    """Return the name of a job's table, which its trees on a node share. It is valid for nft and unique to
-    the job.
+    """Return the name of the nftables table that redirects a job's old addresses, which its trees on a node
+    share. It is valid for nft and unique to the job.
     """
     return _PREFIX + job.encode().hex()
 
 
 def jobs_with_tables() -> list[str]:
-    """Return the names of the jobs for which our network namespace has a table."""
+    """Return the names of the jobs whose old addresses an nftables table redirects in our network
+    namespace.
+    """
     names = {name for _, name in nft.tables() if name.startswith(_PREFIX)}
     found = []
     for name in sorted(names):
@@ -123,7 +128,8 @@ def jobs_with_tables() -> list[str]:
 
 
 def install(name: str, targets: Mapping[str, str]) -> None:
-    """Create the table in our network namespace, atomically replacing one from an earlier restore.
+    """Create the nftables table that redirects a restored job's old addresses in our network namespace,
+    atomically replacing one from an earlier restore.
 
     :raises TranslationFailedError: it was not made, or does not apply to all UDP flows.
     """
@@ -135,13 +141,14 @@ def install(name: str, targets: Mapping[str, str]) -> None:
 
 
 def remove(name: str) -> None:
-    """Delete the table, if there is one."""
+    """Delete the nftables table that redirects a job's old addresses, if there is one."""
     install(name, {})
 
 
 def exempt_port(port: int, kind: Literal["tcp", "udp"] = "tcp") -> None:
-    """Exempt a port from every job's table here. Call it before dialling another node's agent or worker:
-    that node's address may be one that a restored job once had."""
+    """Exempt a port from the redirection of every job's old addresses on this node. Call it before dialling
+    another node's agent or worker: that node's address may be one that a restored job once had.
+    """
     for family, name in nft.tables():
         if name.startswith(_PREFIX):
             # The first NAT chain that binds a connection wins, even if it changes nothing.

@@ -79,8 +79,8 @@ class AddressResolver:
 
 
 def flow_of(summary: Mapping[str, Any]) -> Flow:
-    """Parse a TCP or UDP socket as :func:`rewrite_to_real` returns it. Without a peer, its remote
-    port is 0.
+    """Parse a TCP or UDP socket's description, in the form of a tree's metadata, into its protocol and
+    endpoints. Without a peer, its remote port is 0.
     """
     local, _, local_port = summary["local"].rpartition(":")
     remote, _, remote_port = summary["remote"].rpartition(":")
@@ -88,8 +88,8 @@ def flow_of(summary: Mapping[str, Any]) -> Flow:
 
 
 def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
-    """Return a running tree's sockets with their real remote addresses, in the same form as
-    :func:`rewrite_to_real`.
+    """Describe a running tree's TCP and UDP sockets in the form of its metadata, each with the remote address
+    to which its packets really go after translation.
     """
     resolver, found = AddressResolver(root_pid), [dict(summary) for summary in sockets]
     for summary in found:
@@ -99,14 +99,15 @@ def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[s
 
 
 def original_images(folder: Path) -> Path:
-    """Return the folder in which :func:`rewrite_to_real` keeps the original files.img if it changes
-    anything.
+    """Return the folder that keeps criu's original files.img when :func:`rewrite_to_real` changes the remote
+    addresses in it.
     """
     return folder.with_name(f"{folder.name}.as-dumped")
 
 
 def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
-    """Rewrite the remote addresses in a tree's fresh images to the real ones. Call it once for each dump.
+    """Rewrite the remote addresses in a tree's fresh images to those to which the packets really go after
+    translation. Call it once for each dump.
 
     :returns: its TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
     :raises UntraceableConnectionError: nothing changed.
@@ -135,8 +136,8 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
 
 
 def rewrite_if_migrated(folder: Path, root_pid: int) -> None:
-    """Write the real addresses into a take's images if the job has migrated, so that no restore needs its
-    history.
+    """If the job has migrated, replace the peers' old addresses in a take's images with their current ones,
+    so that a restore need not know of earlier migrations.
     """
     if AddressResolver(root_pid).translates:
         rewrite_to_real(folder, root_pid)

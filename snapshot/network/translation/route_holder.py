@@ -17,12 +17,14 @@ from cw_snapshot.snapshot.network.translation import route_records, route_rules
 from cw_snapshot.snapshot.network.translation.route_records import RouteRecord
 
 _ANSWER_SECONDS = 15
-"""How long we wait for cw-routes to answer. It is longer than cw-routes waits for another client."""
+"""How long we wait for an answer from cw-routes, the process that owns a tree's nftables table. It is longer
+than cw-routes may be kept waiting by another client.
+"""
 
 
 class RouteHolder:
-    """Controls the cw-routes process for one tree's folder, which the caller has locked. Methods raise
-    OSError and NftError.
+    """Controls cw-routes, the process that owns one tree's address translation table so that `nft flush
+    ruleset` skips it. The caller has locked the tree's folder. Methods raise OSError and NftError.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -42,7 +44,7 @@ class RouteHolder:
         return True
 
     def start(self) -> None:
-        """Start cw-routes, unless it is running already."""
+        """Start cw-routes, the process that owns the tree's nftables table, unless it is running already."""
         if self.is_running():
             return
         self._socket.unlink(missing_ok=True)
@@ -62,7 +64,9 @@ class RouteHolder:
             raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
 
     def _send(self, commands: str) -> bool:
-        """Send nft commands to cw-routes, and return whether it has applied them."""
+        """Send nft commands to cw-routes, the process that owns the tree's table, and return whether it has
+        applied them.
+        """
         with suppress(FileNotFoundError, ConnectionError), socket.socket(socket.AF_UNIX) as client:
             client.settimeout(_ANSWER_SECONDS)
             client.connect(str(self._socket))
@@ -71,7 +75,10 @@ class RouteHolder:
         return False
 
     def install(self, record: RouteRecord) -> None:
-        """Make both tables match a record. Where owned tables don't exist, the plain one does the work."""
+        """Write a record's address translations into the tree's two equal nftables tables: one owned by the
+        cw-routes process, which survives a flush, and an ordinary one. Where nftables has no owned tables,
+        the ordinary one does the work.
+        """
         # One at a time: a packet can slip between the old and new chains of a table that is replaced.
         if not self._send(route_rules.rules(self._owned, record, owned=True)):
             self._send(f"delete table inet {self._owned}\n")
@@ -79,8 +86,8 @@ class RouteHolder:
             nft.apply(plain)
 
     def repair(self, record: RouteRecord) -> None:
-        """Restart cw-routes if it was killed, and recreate the plain table if it was flushed, without
-        touching what still works.
+        """Restart cw-routes, the process that owns one of the tree's two equal nftables tables, if it was
+        killed, and recreate the other table if it was flushed. What still works is not touched.
         """
         if not self.is_running():
             self.start()
@@ -89,7 +96,9 @@ class RouteHolder:
             nft.apply(route_rules.rules(self.table, record))
 
     def remove(self) -> None:
-        """Remove both tables, end cw-routes, and delete the folder."""
+        """Remove the tree's two address translation tables, end the cw-routes process that owns one of them,
+        and delete the folder that records them.
+        """
         self.install(RouteRecord())
         self._send("")
         shutil.rmtree(self._folder, ignore_errors=True)

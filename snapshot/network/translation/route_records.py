@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import nft
 
 RECORDS_FOLDER = Path("/run/cw-snapshot-routes")
-"""Holds one folder for each tree, named NETWORK-INIT-STARTTIME. Like the tables, it does not outlive a
-reboot.
+"""The folder of the address translation records. Each tree has a sub-folder, named by its network namespace's
+inode and its cw-init's pid and start time. Like nftables tables, it does not outlive a reboot.
 """
 
 
@@ -36,7 +36,9 @@ class Flow(NamedTuple):
 
 
 class Redirect(NamedTuple):
-    """A port that the job knows at `address` and that is now at `to`."""
+    """A port that has migrated: the job still uses the old `address` for it, and its packets are sent to the
+    address `to`.
+    """
 
     kind: str
     address: str
@@ -51,11 +53,15 @@ class RouteRecord:
     flows: tuple[tuple[Flow, str], ...] = ()
     """The translated connections: each as its socket sees it, and its real remote address."""
     aliases: tuple[Redirect, ...] = ()
-    """UDP ports, translated in both directions without state."""
+    """The UDP ports that have migrated. Their old and new addresses are translated in both directions,
+    without connection tracking.
+    """
     redirects: tuple[Redirect, ...] = ()
     """The ports to which new connections are redirected, by destination NAT."""
     retired: tuple[str, ...] = ()
-    """Addresses that are no longer redirected, though connections that were may live on."""
+    """Old addresses of the job to which new connections are no longer redirected. Connections that were
+    redirected earlier may still be open.
+    """
     here: tuple[str, ...] = ()
     """This node's addresses."""
     fenced: tuple[tuple[Flow, str, str], ...] = ()
@@ -65,7 +71,7 @@ class RouteRecord:
 
     @property
     def empty(self) -> bool:
-        """Whether no table is needed."""
+        """Whether the tree has nothing to translate or block, and so needs no nftables table."""
         return not (self.flows or self.aliases or self.redirects or self.retired or self.fenced)
 
     def to_json(self) -> dict[str, Any]:
@@ -84,29 +90,41 @@ class RouteRecord:
 
 
 class RouteChanges(TypedDict):
-    """How one tree's address translation must change in a migration; it crosses the wire."""
+    """How one tree's address translation must change in a migration; the coordinator sends it to the tree's
+    node.
+    """
 
     moves: dict[str, str]
-    """The new address for each address of a source."""
+    """The target node's address for each address of a node that a tree leaves."""
     here: list[str]
     """The addresses of the tree's node after the migration."""
     connections: list[list[Any]]
-    """Of a staying tree: its TCP connections to migrating trees, each a `Flow` as a list."""
+    """For a tree that stays on its node: its TCP connections to migrating trees, each as a list of protocol,
+    addresses and ports (a `Flow`).
+    """
     own: list[list[Any]]
     """Of a migrating tree: its connections, with their new addresses."""
     outside: NotRequired[list[list[int]]]
     """The local and remote port of each connection that leads out of the job, and is to be reset."""
     aliases: list[list[Any]]
-    """This and `redirects` are those of the job's record after the migration."""
+    """All migrated UDP ports of the job after this migration, each with its old and new address. `redirects`
+    has the same for the ports to which new connections are redirected.
+    """
     redirects: list[list[Any]]
     retired: list[str]
-    """Former addresses of the job that now belong to a destination, and must no longer be redirected."""
+    """Former addresses of the job that now belong to one of the migration's target nodes, and must no longer
+    be redirected.
+    """
     former: dict[str, str] | None
-    """The new table of a restored job's former addresses."""
+    """For a job that was restored earlier: where each address that it had before that restore leads after
+    this migration. None leaves that redirection as it is.
+    """
 
 
 def folder_of(init: int) -> Path | None:
-    """Return the folder for the tree below the cw-init with this pid; None if that process has exited."""
+    """Return the folder that records the address translations of the tree below the cw-init with this pid;
+    None if that process has exited.
+    """
     with suppress(procfs.ProcessGoneError):
         if (stat := procfs.read_stat(init)).state not in "ZX":
             return RECORDS_FOLDER / f"{nft.network_namespace()}-{init}-{stat.starttime}"
@@ -114,22 +132,24 @@ def folder_of(init: int) -> Path | None:
 
 
 def init_of(folder: Path) -> int:
-    """Return the pid of the cw-init of the tree that a folder belongs to."""
+    """Return the pid of the cw-init of the tree whose address translations a folder records."""
     return int(folder.name.split("-")[1])
 
 
 def tree_is_alive(folder: Path) -> bool:
-    """Return whether the tree that a folder belongs to is still running."""
+    """Return whether the tree whose address translations a folder records is still running."""
     return folder_of(init_of(folder)) == folder
 
 
 def folders() -> list[Path]:
-    """Return the folders of all trees in our network namespace."""
+    """Return the folders that record the address translations of the trees in our network namespace."""
     return sorted(RECORDS_FOLDER.glob(f"{nft.network_namespace()}-*"))
 
 
 def read(folder: Path) -> RouteRecord:
-    """Read a tree's record from its folder; the record is empty if there is none."""
+    """Read the record of a tree's address translations from its folder; the record is empty if
+    there is none.
+    """
     try:
         return RouteRecord.from_json(json.loads((folder / "record").read_bytes()))
     except FileNotFoundError:
@@ -137,13 +157,15 @@ def read(folder: Path) -> RouteRecord:
 
 
 def write(folder: Path, record: RouteRecord) -> None:
-    """Replace a tree's record atomically."""
+    """Replace the record of a tree's address translations atomically."""
     (folder / "record.new").write_text(json.dumps(record.to_json()))
     (folder / "record.new").replace(folder / "record")
 
 
 def of_process(pid: int) -> RouteRecord:
-    """Return the record of the tree that a process belongs to; it is empty if there is none."""
+    """Return the record of address translations for the tree that a process belongs to; it is empty if there
+    is none.
+    """
     with suppress(procfs.ProcessGoneError):
         for folder in folders():
             if init_of(folder) in (pid, *procfs.ancestors(pid)) and tree_is_alive(folder):

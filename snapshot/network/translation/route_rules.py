@@ -41,7 +41,8 @@ def removal(name: str, *, owned: bool = False) -> str:
 
 
 def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
-    """Return the nft commands that recreate the table, or delete it if the record is empty.
+    """Return the nft commands that recreate a tree's address translation table from its record, or delete the
+    table if there is nothing to translate.
 
     :param owned: only the process that applies them can change or flush it (Linux 5.12, nft 0.9.9).
     """

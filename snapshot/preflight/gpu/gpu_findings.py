@@ -28,12 +28,18 @@ _NCCL_THREADS = ("pt_nccl", "NCCL")
 _UVM = "/dev/nvidia-uvm"
 _ONE_GPU = re.compile(r"/dev/nvidia\d+")
 _IPC = "/dev/shm/cuda.shm."
-"""libcuda makes such a file for events and memory shared by several processes; NCCL's have one too."""
+"""The path prefix of the files that libcuda makes for events and memory that several processes share.
+Processes that use NCCL have one too.
+"""
 _HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
 _HEARTBEAT_SECONDS = 480
-"""torch's default (torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp)."""
+"""The seconds after which torch, by default, kills a process whose NCCL watchdog thread makes no progress
+(torch/csrc/distributed/c10d/ProcessGroupNCCL.cpp).
+"""
 _CALL_SECONDS = 600
-"""torch's default timeout of an NCCL call, whose clock starts before the call waits for a take."""
+"""torch's default timeout of an NCCL call, in seconds. The time for which a take keeps the call waiting
+counts against it.
+"""
 _START_FIX = "start the job with `cw-snapshot run --gpu`, or with the variables that docs/guides/gpu.md names"
 _NON_CUDA_FIX = (
     "end processes that only monitor the GPUs; if one has inherited the files from such a process, start it "
@@ -42,7 +48,9 @@ _NON_CUDA_FIX = (
 _COPY_BYTES_PER_SECOND = 1e9
 """The slowest rate that users report for copying GPU memory to the host."""
 _BYTES_PER_TABLE_BYTE = 512
-"""A 4 KiB page has an entry of 8 bytes, in the process and again in its shadow."""
+"""The bytes of memory that one byte of page table maps: a 4 KiB page has an entry of 8 bytes, in the process
+and again in its shadow.
+"""
 
 
 def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0) -> list[Finding]:

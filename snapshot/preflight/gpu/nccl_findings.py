@@ -43,8 +43,8 @@ _LEFTOVERS = {
 
 
 def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus]) -> list[Finding]:
-    """Return a tree's findings without those that destroying its communicators will resolve, and with the
-    refusals that libcwnccl.so reports.
+    """Return a tree's preflight findings without those that destroying its NCCL communicators will resolve,
+    and with the refusals that our NCCL wrapper, libcwnccl.so, reports.
     """
     going = {s["pid"]: _RESOLVED_BY_TEARDOWN | ({"uverbs"} if s["verbs"] else set()) for s in statuses}
 

@@ -19,9 +19,11 @@ from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
 from cw_snapshot.snapshot.work_folder import PARENT
 
 CLONES = 2
-"""Tasks that exist at the same time while a shadow is made: the intermediate clone and the shadow."""
+"""How many extra tasks exist at once while one shadow is made: the shadow, and the short-lived process that
+forks it.
+"""
 CLONE_BYTES = 256 << 10
-"""Kernel memory of one clone besides page tables: stack, task, mappings."""
+"""The kernel memory that one forked process needs besides page tables: stack, task, mappings."""
 _MIB = 1 << 20
 
 _PROCESS_IMAGE_BYTES = 256 << 10
@@ -32,7 +34,9 @@ _ENTRY_IMAGE_BYTES = 256
 _QUEUE_BYTES = 64 << 10
 """What a pipe or a socket may hold (pipe(7): the default capacity)."""
 _IMAGE_BASE_BYTES = 8 << 20
-"""The size of the files that every take writes: the journal, the table of mapping flags, and criu's log."""
+"""The size of the work files that every take writes: the record of how the shadows were made, the table of
+the memory mappings' flags, and criu's log.
+"""
 
 
 class NoRoomToCopyError(CwError):
@@ -54,14 +58,15 @@ class TakeOverhead:
     rewritable: int
     """Private memory: what the shadows cost when the job rewrites it all."""
     clone: int
-    """Charged immediately, during the pause, to the job's memory group: page tables, and pinned memory, which
-    a fork copies (mm/memory.c, copy_present_page)."""
+    """The bytes that forking the shadows charges at once to the job's memory cgroup: page tables, and pinned
+    memory, which a fork copies (mm/memory.c, copy_present_page).
+    """
     images: int
     """The space needed on the work folder's tmpfs, for shared memory, deleted files and the skeleton."""
 
 
 def overhead(facts: TreeSize) -> TakeOverhead:
-    """Estimate a take's overhead from the measured size of a running tree."""
+    """Estimate the memory and tmpfs space that a take needs, from the measured size of a running tree."""
     return TakeOverhead(
         processes=facts.processes,
         rewritable=facts.private_bytes,
@@ -76,7 +81,9 @@ def overhead(facts: TreeSize) -> TakeOverhead:
 
 
 def clone_bytes(tree: Tree) -> int:
-    """Compute only :attr:`TakeOverhead.clone`, which is quick."""
+    """Return the memory that forking the shadows costs at once: page tables and pinned memory. It is quicker
+    than :func:`overhead`.
+    """
     total = 0
     for member in tree.living:
         with suppress(ProcessGoneError):

@@ -46,7 +46,9 @@ GPU_CODE = "gpu"
 _EXIT_TIMEOUT = timedelta(seconds=3)
 _POLL = timedelta(milliseconds=10)
 _MEMORY_DIVISOR = 4
-"""A file in memory gets copied, so it may use at most the available memory divided by this."""
+"""Limits the size of a job's file that is in memory, which a take has to copy: it may use at most the
+available memory divided by this.
+"""
 
 
 class PreflightRefusedError(CwError):

@@ -74,7 +74,9 @@ def escaped_processes(tree: Tree) -> Iterator[Finding]:
 
 
 def after_dump(tree: Tree, folder: Path) -> list[Finding]:
-    """Return the warnings about orphans that preflight could not know. `folder` has criu's images."""
+    """Return the warnings about processes whose parent has exited that only the dump reveals, not preflight.
+    `folder` has criu's images.
+    """
     found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
     if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):
         what = "a child of the job's root is in a session that the root has left, which criu can't restore"

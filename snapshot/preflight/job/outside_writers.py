@@ -18,8 +18,8 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
-"""The file systems on which a refused lease means a writer. Network file systems refuse leases for other
-reasons too.
+"""The file systems on which a refused read lease (fcntl(2), F_SETLEASE) proves that somebody has the file
+open for writing. Network file systems refuse leases for other reasons too.
 """
 
 
@@ -51,8 +51,8 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def _files(process: ProcessInfo) -> Iterator[tuple[str, Path]]:
-    """Yield the path and /proc link of each file of a process that a restore compares, except programs and
-    libraries.
+    """Yield the path and /proc link of each file of a process that a restore needs unchanged, except programs
+    and libraries.
     """
     base = procfs.PROC / str(process.member.pid)
     code = {m.name for m in process.mappings if "x" in m.perms}

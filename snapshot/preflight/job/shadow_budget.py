@@ -1,9 +1,10 @@
 """Computes how much memory the shadows may still hold when the job resumes, where exceeding a limit would
 harm the job.
 
-With memory.oom.group the kernel kills the job together with a shadow, and no monitor is sure to be faster
-than a job that writes. In cgroup v2, shadows also count in pids.max, where the job's next fork would fail. So
-such a job stays stopped while its pages are stored, until what is left fits whatever it then rewrites.
+With memory.oom.group the kernel kills the job together with a shadow, and we can't be sure to kill the
+shadows before a job that writes reaches the limit. In cgroup v2, shadows also count in pids.max, where the
+job's next fork would fail. So such a job stays stopped while its pages are stored, until what is left fits
+whatever it then rewrites.
 """
 
 from __future__ import annotations
@@ -39,29 +40,31 @@ class MemoryDemand:
     rewritable: int
     """The job's private memory, without the copy of its GPU memory."""
     coming: int
-    """What the group will be charged after the job is inspected: the shadows' kernel memory, and the copy of
-    GPU memory.
+    """The bytes that the take will still add to the cgroup's present usage: the shadows' kernel memory, and
+    the host's copy of GPU memory.
     """
     ours: int
-    """Our own buffers and copies, if we run inside the group."""
+    """The bytes of cw-snapshot's own buffers and copies, if it runs inside the job's memory cgroup."""
 
 
 def room(group: MemoryGroup, ours: int) -> int:
-    """Return the bytes that shadows may cost in a cgroup. One reserve is kept for the monitor that drops
-    shadows near the limit, and one for a job that grows meanwhile.
+    """Return the bytes that shadows may cost in a memory cgroup. Two margins are kept below its limit: one in
+    which we would kill the shadows to protect the job, and one for a job that grows meanwhile.
     """
     return group.headroom - ours - 2 * reserve(group)
 
 
 def excess(group: MemoryGroup, demand: MemoryDemand) -> int:
-    """Return the bytes that have to be stored before the job may resume."""
+    """Return how many bytes of the job's memory have to be stored during the pause, so that the rest of the
+    shadows fits into the cgroup's limit whatever the job then rewrites.
+    """
     stopped = replace(group, usage=group.usage + demand.coming)
     return max(0, demand.rewritable - room(stopped, demand.ours))
 
 
 def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
-    """Return by how many bytes a memory limit is too low for a short pause. The reserves grow with
-    the limit.
+    """Return by how many bytes a cgroup's memory limit must rise for the shadows to fit, so that no pages
+    have to be stored during the pause. The safety margins grow with the limit.
     """
     more = 0
     while lacking := excess(replace(group, limit=group.limit + more), demand):
@@ -89,7 +92,7 @@ class ShadowBudget:
     """Decides for one take of one tree when the job may resume within its cgroup limits. Create it while the
     job runs.
 
-    :param facts: including the job's `gpu_bytes`.
+    :param facts: the tree's measured sizes, including its GPU memory.
     :param buffers: the most bytes that storing uses in this process.
     """
 

@@ -25,7 +25,9 @@ _FLAGS_ARGUMENT = {
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Yield a warning for each thread of a process that is blocked in such a transfer right now."""
+    """Yield a warning for each thread of a process that is blocked right now in a read or write that the
+    pause would cut short.
+    """
     pid = one.member.pid
     streams = {d.fd: d.target for d in one.descriptors if d.target.startswith(("socket:[", "pipe:["))}
     for tid, (number, *arguments) in procfs.blocked_calls(pid) if streams else ():

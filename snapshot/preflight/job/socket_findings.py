@@ -17,15 +17,17 @@ from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_ou
 from cw_snapshot.snapshot.unix import findings as unix
 
 _OTHER_DESCRIPTORS = 384
-"""criu holds a descriptor of every connected TCP socket, up to 252 more while it fetches them
-(criu/parasite-syscall.c), and its own."""
+"""How many descriptors criu needs besides one for every connected TCP socket of the job: up to 252 while it
+fetches them (criu/parasite-syscall.c), and its own.
+"""
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
 _SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)
 
 
 def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding]:
-    """Return the :func:`findings` about a running job. A unix connection counts as leaving the job only if
-    several scans agree: its other end may belong to a worker that was just forked, or is exiting.
+    """Return the findings about a running job's connections that criu can't dump, or that leave the job. A
+    unix connection counts as leaving only if several scans agree: its other end may belong to a process that
+    was just forked, or is exiting.
     """
     found = list(findings(tree, facts))
     for _ in range(_SCANS - 1):

@@ -28,15 +28,15 @@ _NO_PMI = (
     f"`srun --mpi=none`. Otherwise {_CLOSE}"
 )
 _FIXES = {row.refusal.code: _CLOSE for row in table.TABLE if row.refusal} | {"unix-outside": _NO_PMI}
-"""The fixes for inherited descriptors, by finding code. A take's own fixes assume that the job opened them
-itself.
+"""The advice for descriptors that a job inherits in its container and that a take would refuse, by finding
+code. A take's own advice assumes that the job opened them itself.
 """
 
 
 def findings(start: StartFacts) -> Iterator[Finding]:
     """Yield findings about the container's capabilities, security label and inherited descriptors.
 
-    :raises ProcessGoneError: the placeholder has exited.
+    :raises ProcessGoneError: the process that waits in the container for the job has exited.
     """
     assert start.container is not None
     if not start.trusted:

@@ -30,7 +30,9 @@ _KEEP_RDMA = (
     "install NCCL 2.30.7 or newer (`pip install --no-deps 'nvidia-nccl-cu13>=2.30.7'`, or -cu12) and start "
     "the job with `NCCL_NET_PLUGIN=none NCCL_NET=IB`"
 )
-"""How to keep RDMA under `--gpu`. docs/gpu.md and nccl_ckpt_c/verbs/choice.c have the same text."""
+"""The advice on how a job that is started with `--gpu` can keep using RDMA. docs/guides/gpu.md and
+nccl_ckpt_c/verbs/choice.c have the same text.
+"""
 _NO_GPUS = ("", "-1", "NoDevFiles")
 """The values of CUDA_VISIBLE_DEVICES that mean no GPU. The last is Slurm's."""
 

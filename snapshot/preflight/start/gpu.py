@@ -36,8 +36,8 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _check_gpus(start: StartFacts) -> Iterator[Finding]:
-    """Check for MIG and MPS. The job uses no GPU yet, so only what it can't avoid, or is told to
-    use, counts.
+    """Yield a refusal if a starting job will use MIG or MPS, with which NVIDIA's driver can't checkpoint it.
+    It uses no GPU yet, so they count only if it can't avoid them, or its environment selects them.
     """
     pid, environment = start.placeholder or os.getpid(), start.environment
     try:
