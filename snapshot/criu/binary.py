@@ -1,7 +1,7 @@
-"""Finding a criu that works: the private bundle, else the system's when it is new enough.
+"""Finding a criu that works: the one bundled with cw-snapshot, else the system's when it is new enough.
 
-The bundle is Debian's criu package with the libraries it needs, unpacked into one folder and
-started through that folder's own dynamic loader; see packaging/runtime.py.
+The bundled one is Debian's criu package with the libraries it needs, unpacked into one folder and started
+through that folder's own dynamic loader; see packaging/runtime.py.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Criu:
     pycriu: Path
     """Folder of the Python package `pycriu` of the same release."""
     loader: Path | None = None
-    """The bundle's own ld.so, or None for a system criu."""
+    """The ld.so through which the criu bundled with cw-snapshot is started; None for the system's criu."""
 
     @property
     def version_text(self) -> str:
@@ -179,7 +179,7 @@ def bundled_criu(folder: Path) -> Criu | None:
 
 
 def usable_criu() -> Criu | None:
-    """Return the criu of our bundle if there is one, else the system's, else None."""
+    """Return the criu bundled with cw-snapshot if there is one, else the system's, else None."""
     return bundled_criu(bundle_dir()) or system_criu()
 
 

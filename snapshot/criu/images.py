@@ -46,7 +46,9 @@ MAP_GROWSDOWN = 0x100
 FD_REG, FD_MEMFD = 1, 18
 """Types of descriptors (criu/images/fdinfo.proto, fd_types)."""
 _OPEN_FOR_WRITING = bytes([10 << 3, os.O_RDWR])
-"""`fdflags` of such a mapping as protobuf encodes it. mmap needs a file that is open for reading, too."""
+"""The protobuf bytes of the field `fdflags` = O_RDWR, by which an mm image marks a mapping whose file is open
+for writing. O_WRONLY can't occur: mmap needs a file that is open for reading, too.
+"""
 
 O_ACCMODE = 0o3
 O_APPEND = 0o2000
@@ -70,8 +72,9 @@ def message(module: str, name: str) -> Any:
 
 
 def load_messages() -> None:
-    """Import the message types that a take reads in the pause. Their first use costs 6 ms of CPU time, and
-    longer if the disk is busy."""
+    """Import, ahead of time, the protobuf classes of the criu images that a take reads in the pause. Their
+    first use costs 6 ms of CPU time, and longer if the disk is busy.
+    """
     message("pstree", "pstree_entry")
     message("fdinfo", "file_entry")
     message("core", "task_kobj_ids_entry")
@@ -80,7 +83,9 @@ def load_messages() -> None:
 
 
 def load_restore_messages() -> None:
-    """Import the message types that a migration's target reads in the pause."""
+    """Import, ahead of time, the protobuf classes of the criu images that a migration's target reads in the
+    pause.
+    """
     load_messages()
     for module in ("core", "file_lock", "fs", "ghost_file", "inventory"):
         message(module, f"{module}_entry")
@@ -114,7 +119,8 @@ def _payloads(data: bytes, path: Path) -> Iterator[bytes]:
 
 
 def load(path: Path, module: str, name: str, *, head: str | None = None) -> list[Any]:
-    """Return the entries of an image as messages `name` of `module`.
+    """Return the entries of one of criu's image files, parsed as the protobuf message `name` of criu's .proto
+    file `module`.
 
     `head` names the message type of the first entry where that differs (pagemap images).
     """
@@ -162,7 +168,9 @@ def create(path: Path, magic: int, entries: Sequence[Any]) -> None:
 
 
 def create_service(path: Path, magic: int, entries: Sequence[Any]) -> None:
-    """Write one of the files that criu keeps beside its images, in their format."""
+    """Write one of criu's auxiliary files, such as `irmap-cache`. They have the format of an image, but
+    another first magic number.
+    """
     path.write_bytes(_U32.pack(_SERVICE_MAGIC) + _U32.pack(magic))
     store(path, entries)
 
@@ -203,8 +211,8 @@ def vmas(folder: Path, ns_pid: int) -> list[Vma]:
 
 @lru_cache(maxsize=64)
 def _vmas(data: bytes, path: Path) -> list[Vma]:
-    """Parse an mm image. It is cached, because several steps of a pause ask for the same thousands of
-    mappings.
+    """Parse criu's image of a process's mappings. The result is cached, because the same thousands of
+    mappings are needed several times in one pause.
     """
     (mm,) = _parse(data, path, "mm", "mm_entry")
     return [Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid) for v in mappings_of(mm)]
@@ -259,12 +267,14 @@ def memory_maps(folder: Path) -> dict[int, Any]:
 
 
 def ids(folder: Path, ns_pid: int) -> Any:
-    """Return the ids of a living process's descriptor table and namespaces."""
+    """Return criu's ids of the descriptor table and namespaces of a dumped process that is no zombie."""
     return load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")[0]
 
 
 def descriptors(folder: Path, ns_pid: int) -> list[Any]:
-    """Return the descriptors of a living process: `fd`, and its file's `id`."""
+    """Return the descriptors of a dumped process that is no zombie: each has its number `fd`, and the `id` of
+    its file in files.img.
+    """
     table = folder / f"fdinfo-{ids(folder, ns_pid).files_id}.img"
     return load(table, "fdinfo", "fdinfo_entry") if table.exists() else []
 
@@ -313,7 +323,9 @@ def filled_pipes(path: Path) -> Iterator[int]:
 
 
 def pagemap(folder: Path, ns_pid: int) -> list[Any]:
-    """Return the head of a pagemap image, then its entries."""
+    """Return a process's pagemap image, criu's list of its dumped pages: the header, then an entry for each
+    address range.
+    """
     return load(folder / f"pagemap-{ns_pid}.img", "pagemap", "pagemap_entry", head="pagemap_head")
 
 

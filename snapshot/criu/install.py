@@ -1,4 +1,6 @@
-"""Installing criu's folder from a release's bundle, for installations made by pip."""
+"""Installing criu from a cw-snapshot release archive, for installations made by pip, which come
+without it.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from cw_snapshot.snapshot.native import loader_in
 
 _SUMS = "SHA256SUMS"
 _WITHIN = ("lib", "cw-snapshot", "criu")
-"""criu's folder, below the bundle's top folder."""
+"""The path of criu's folder inside a cw-snapshot release archive, below its top folder."""
 _SILENCE_SECONDS = 60
 _BLOCK_BYTES = 1 << 20
 
@@ -89,7 +91,9 @@ def _published_checksum(source: str) -> str:
 
 
 def _fetch(source: str, sha256: str | None, copy: BinaryIO) -> None:
-    """Copy the bundle and check the copy, which nobody else can change afterwards."""
+    """Copy or download the release archive that holds criu, and verify the checksum of our copy, which nobody
+    else can change afterwards.
+    """
     digest = hashlib.sha256()
     for block in _read(source, "give the path or URL of a release's .tar.zst file"):
         digest.update(block)
@@ -121,8 +125,8 @@ def _unpack(source: str, copy: BinaryIO, folder: Path) -> None:
 
 @contextmanager
 def _workspace(folder: Path) -> Iterator[Path]:
-    """Yield an empty folder beside `folder`, for one command at a time. What is made in it is readable by
-    all.
+    """Yield an empty temporary folder beside `folder` in which to unpack criu, for one installing command at
+    a time. What is made in it is readable by all users.
     """
     work = folder.with_name(f".{folder.name}.new")
     mask = os.umask(0o022)
@@ -166,9 +170,10 @@ def replacing(folder: Path) -> Iterator[Path]:
 
 
 def install(source: str, sha256: str | None, folder: Path) -> None:
-    """Put the criu of the bundle `source`, a path or URL, into `folder`, replacing one that we put there.
+    """Put the criu of the cw-snapshot release archive `source`, a path or URL, into `folder`, replacing one
+    that we put there.
 
-    :param sha256: the bundle's checksum; by default it comes from SHA256SUMS beside the bundle.
+    :param sha256: the archive's checksum; by default it comes from SHA256SUMS beside the archive.
     :raises CriuNotInstalledError, WrongBundleError: `folder` is unchanged.
     """
     if source.startswith("http://") and not sha256:

@@ -13,7 +13,9 @@ _GHOST_LIMIT = (1 << 32) - 1
 """Size limit in bytes for a deleted file that criu copies into its images; the field is 32 bits wide."""
 
 _WARNINGS = 2
-"""The log level at which criu says what it drops; snapshot/files/special/lost_state.py reads that."""
+"""The lowest log level of a dump: at this one criu warns about state that it leaves out of its images, which
+snapshot/files/special/lost_state.py reads from the log.
+"""
 
 
 NO_BREAKPOINTS = {"CRIU_FAULT": "130"}
@@ -23,9 +25,14 @@ period of the kernel, 10-20 ms per process inside the pause."""
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
-    """Return the environment of a dumping criu, which configures our library (criu_cow_c/dump/plugin.c).
+    """Return the environment of a dumping criu, which tells our library in it (criu_cow_c/dump/plugin.c) the
+    numbers of these inherited descriptors.
 
-    :param journal, flags, hold, links, images: descriptors.
+    :param journal: the file in which we request shadows.
+    :param flags: the table of the mappings' VmFlags.
+    :param hold: the socket on which the library reports that it keeps the processes frozen.
+    :param links: where it notes open files whose name was deleted, but which have another.
+    :param images: the folder of images.
     """
     from cw_snapshot.snapshot.kernel.pagemap import scan_is_switched_off  # imports numpy, which `ps` must not
 

@@ -17,13 +17,15 @@ _SUBREAPER = "subreaper"
 
 
 def write(folder: Path, tree: Tree) -> None:
-    """Write the image, if the tree has orphans. Call it before criu freezes the stopped tree."""
+    """Write our image file that lists the tree's orphans (processes whose parent has exited), if it has any.
+    Call it before criu freezes the stopped tree.
+    """
     if tree.orphans:
         (folder / _IMAGE).write_text(" ".join(str(m.ns_pid) for m in (tree.root, *tree.orphans)) + "\n")
 
 
 def read(folder: Path) -> set[int]:
-    """Return the orphans' pids."""
+    """Return the pids of the dumped tree's orphans: processes whose parent had exited."""
     try:
         return {int(word) for word in (folder / _IMAGE).read_bytes().split()[1:]}
     except FileNotFoundError:
@@ -33,8 +35,9 @@ def read(folder: Path) -> set[int]:
 
 
 def adopted_by_root(folder: Path) -> list[int]:
-    """Return the root's real children that are in another process's session. A helper of criu's forks them
-    and exits, so the root gets them back only as init or as a subreaper (criu/pstree.c, prepare_pstree_ids).
+    """Return the children of the dumped tree's root process that are in another process's session, not
+    counting orphans that we dumped as its children. On restore a temporary process of criu's forks them and
+    exits, so the root gets them back only if it is init or a subreaper (criu/pstree.c, prepare_pstree_ids).
     """
     (root, *others), orphans = images.tasks(folder), read(folder)
     return [
@@ -50,8 +53,9 @@ def root_is_subreaper(folder: Path) -> bool:
 
 
 def prepare_restore(folder: Path) -> None:
-    """Tell our library to make the root a subreaper before criu's helpers exit, if it needs that. criu itself
-    does it too late.
+    """If the tree's root process was a subreaper, and must adopt children that criu forks from temporary
+    processes, tell our library in criu to make it one before those processes exit. criu itself does it too
+    late.
     """
     if adopted_by_root(folder) and root_is_subreaper(folder):
         (folder / _SUBREAPER).touch()

@@ -121,12 +121,14 @@ class CriuSession:
 
     @property
     def pid(self) -> int:
-        """The pid of the started program, which leads criu's process group."""
+        """The pid of the process that we started to run criu, which leads criu's process group."""
         assert self._process is not None
         return self._process.pid
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable when :meth:`next` would not wait."""
+        """Return a descriptor that is readable when criu's next callback or its final response can be read
+        without waiting.
+        """
         return self._connection.fileno()
 
     def request(self, kind: str, options: Any) -> None:
@@ -147,7 +149,8 @@ class CriuSession:
         self._asked = True
 
     def wait_warm(self, limit: timedelta) -> None:
-        """Wait for criu's answer to :meth:`warm_up`, if one is due.
+        """Wait for criu's answer to the check of kernel features that :meth:`warm_up` requested, if it is
+        outstanding.
 
         :raises CriuFailedError: criu can't work on this kernel.
         """
@@ -301,10 +304,10 @@ _ERROR_LINES = 8
 
 
 def criu_errors(log: Path) -> list[str]:
-    """Return the lines of criu's log that say what went wrong, without those that never matter.
+    """Return the lines of criu's log that say what went wrong, without errors that are known to be harmless.
 
-    The first error over RPC is often one of those: criu complains about a missing CAP_SYS_RESOURCE before it
-    does anything.
+    The first error that criu reports over RPC is often a harmless one: it complains about a missing
+    CAP_SYS_RESOURCE before it does anything.
     """
     try:
         text = log.read_text(errors="replace")

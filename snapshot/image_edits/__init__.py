@@ -1,1 +1,3 @@
-"""Edits of criu's image files, after a dump or before a restore. repairs.py says when each repair runs."""
+"""Edits of criu's image files, after a dump or before a restore. repairs.py says when each correction of what
+criu dumped wrongly is made.
+"""

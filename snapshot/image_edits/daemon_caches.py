@@ -30,10 +30,12 @@ _OF_NSCD = re.compile(
     r"(/var/(cache|db|lib)|(/var)?/run)/nscd/(passwd|group|hosts|services|netgroup|db\w{6})"
 )
 _STALE_NSCD = struct.pack("=8xi28xi", 0x7FFFFFFF, 1)
-"""glibc's database_pers_head (nscd/nscd-client.h). No running daemon and a timestamp of 0 make the next
-look-up ask for a new mapping (nscd/nscd_helper.c, __nscd_get_map_ref). One that is under way starts over,
-since gc_cycle has changed, and divides by `module` until then. For SSSD zeros are enough: they are no valid
-header or record (src/sss_client/nss_mc_common.c)."""
+"""The header that makes glibc treat a restored nscd cache as outdated (database_pers_head in
+nscd/nscd-client.h). It shows no running daemon and a timestamp of 0, so the next look-up asks for a new
+mapping (nscd/nscd_helper.c, __nscd_get_map_ref). A look-up that is under way starts over, since the field
+gc_cycle has changed; until then it divides by the field `module`, which must not be 0. SSSD's caches need no
+header: zeros are no valid header or record (src/sss_client/nss_mc_common.c).
+"""
 
 _RECORD_FILE = "daemon-caches"
 _MEMFD_MAGIC, _PAGEMAP_MAGIC = 0x48453499, 0x56084025
@@ -47,7 +49,8 @@ def is_cache(path: str) -> bool:
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Record the caches that a tree maps read-only. Call it before the pause.
+    """Record the cache files of SSSD and nscd that a tree maps read-only, so that the dump can leave them
+    out. Call it before the pause.
 
     :param folder: where criu's images will be.
     """
@@ -79,12 +82,14 @@ def _recorded_caches(folder: Path) -> dict[str, Any]:
 
 
 def external(folder: Path) -> list[str]:
-    """Return the caches that :func:`prepare` has recorded, as values for criu's option `external`."""
+    """Return the SSSD and nscd cache files that :func:`prepare` has recorded, as values for criu's option
+    `external`, which leaves them out of the dump.
+    """
     return list(_recorded_caches(folder))
 
 
 def _links(pid: int) -> Iterator[tuple[str, Path]]:
-    """Yield the path and the /proc link of each cache that a process maps.
+    """Yield the path and the /proc/PID/map_files link of each SSSD or nscd cache file that a process maps.
 
     SSSD's clients open and map through one mount, so the mappings also identify their descriptors.
     """
@@ -104,7 +109,9 @@ def _identify(link: Path) -> tuple[str, os.stat_result]:
 
 
 def replace_with_stale(folder: Path) -> None:
-    """After the dump, replace the recorded caches in the images with memfds that read as stale."""
+    """After the dump, replace the SSSD and nscd cache files in criu's images with memfds that read as
+    outdated caches, so that a restored job asks its own node's daemon.
+    """
     if not (caches := _recorded_caches(folder)):
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
@@ -136,7 +143,9 @@ def replace_with_stale(folder: Path) -> None:
 
 
 def _add_memfd(folder: Path, path: str, size: int) -> int:
-    """Write the images of a stale cache (criu/memfd.c, dump_memfd_inode). Returns the id of its inode."""
+    """Add to criu's images a memfd that reads as an outdated SSSD or nscd cache (criu/memfd.c,
+    dump_memfd_inode). Returns the id of its inode.
+    """
     table = folder / "memfd.img"
     inodes: list[Any] = images.load(table, "memfd", "memfd_inode_entry") if table.exists() else []
     number = 1 + max((inode.inode_id for inode in inodes), default=0)

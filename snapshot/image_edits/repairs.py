@@ -30,7 +30,9 @@ _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.patch_
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Before the pause, look up what criu or a repair will need during it."""
+    """Before the pause, look up what criu, or our corrections of its images, will need to know about the tree
+    during it.
+    """
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
     unix_images.prepare(folder)
@@ -38,18 +40,20 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
 
 
 def while_stopped(folder: Path, root: Root, members: Sequence[TreeProcess]) -> list[Finding]:
-    """Run the repairs that need the stopped job. They lengthen the pause.
+    """Make those corrections of criu's images that need the job to be stopped. They lengthen the pause.
 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
-    :returns: what the user should know about.
+    :returns: findings for the user.
     """
     posix_locks.add_inherited(folder, members)
     return linked_files.patch_images(folder, root, members)
 
 
 def after_pause(folder: Path) -> list[Finding]:
-    """Run the repairs that can wait until the job runs again, before the images are stored."""
+    """Make those corrections of criu's images that can wait until the job runs again, before the images are
+    stored.
+    """
     daemon_caches.replace_with_stale(folder)
     return [finding for repair in _AFTER_PAUSE for finding in repair(folder)]
 
@@ -66,6 +70,8 @@ def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
 
 
 def before_export(folder: Path) -> None:
-    """Repair what older versions stored incorrectly. Correct images are left unchanged."""
+    """Before a snapshot is exported for plain criu, correct what older versions of cw-snapshot stored wrongly
+    in its images. Correct images are left unchanged.
+    """
     for repair in _OF_OLDER_SNAPSHOTS:
         repair(folder)

@@ -19,13 +19,17 @@ from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.pages import PreservedRange, ProcessLayout
 
 _PID_ROOM = 1000
-"""Pids that criu, its helpers and the job's next threads may take before they wrap around."""
+"""How many pids must be free between a restored job's highest pid and pid_max, for criu, its temporary
+processes and the job's next threads to take before pids wrap around.
+"""
 
 _PROCFS = 2
-"""criu/images/remap-file-path.proto."""
+"""The `remap_type` by which criu's images mark an open /proc file of a process that has exited
+(criu/images/remap-file-path.proto).
+"""
 _U64 = 1 << 64
 _RSEQ_BYTES = 32
-"""The part of a thread's rseq area that the kernel writes (linux/rseq.h)."""
+"""How many bytes at the start of a thread's rseq area the kernel writes (linux/rseq.h)."""
 
 
 class PidTakenError(CwError):
@@ -56,8 +60,11 @@ def check_no_stray_tasks(imaged: Collection[int], restored: Collection[int]) -> 
 
 
 def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]:
-    """Create a file in `folder` for each stream that is one of criu's images. `streams` has their sizes by
-    name.
+    """Create a file in `folder` for each of a snapshot's criu images, and return the objects that write them,
+    by name.
+
+    :param streams: the size of each piece of data in the snapshot, by name. Those that are no images are
+        skipped.
     """
     folders = {"image": folder, family_images.FOLDER: folder / family_images.FOLDER}
     made = {}
@@ -71,7 +78,9 @@ def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]
 
 
 def remove_images(folder: Path) -> None:
-    """Empty the folder. It must stay, because a waiting criu has it open."""
+    """Delete everything in the folder of criu's images. The folder itself must stay, because a criu that
+    waits for its request has it open.
+    """
     for entry in list(os.scandir(folder)):
         if entry.is_dir(follow_symlinks=False):
             shutil.rmtree(entry)
@@ -105,7 +114,8 @@ def used_pids(folder: Path) -> set[int]:
 
 
 def pid_floor(used: Collection[int], pid_max: int) -> int:
-    """Return a pid after which criu and its helpers can take pids that no restored task needs.
+    """Return a pid after which the restoring criu and its temporary processes can take pids that no restored
+    task needs.
 
     It is the highest used pid or, if that is too near to `pid_max`, the start of the widest gap.
     """
@@ -118,17 +128,19 @@ def pid_floor(used: Collection[int], pid_max: int) -> int:
 
 
 def distant_pid(used: Collection[int], pid_max: int) -> int:
-    """Return the middle of the widest gap between used pids.
+    """Return a pid for the restoring criu that is far from all that the job uses: the middle of the widest
+    gap between them.
 
-    It replaces :func:`pid_floor` for a job that still runs, and so takes more pids.
+    It is used instead of :func:`pid_floor` for a migrating job, which still runs and so takes more pids.
     """
     width, before = max((after - before, before) for before, after in pairwise(sorted({1, *used, pid_max})))
     return before + width // 2
 
 
 def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-    """Return :func:`outside_pipes`, after editing the output pipes among them so that our log can replace
-    them.
+    """Return the job's stdio pipes whose other end was outside the tree, as a map from `pipe:[N]` to 0, 1 or
+    2. The images of the output pipes among them get O_APPEND, so that a restore can put the job's log in
+    their place.
     """
     pipes = outside_pipes(folder, stdio)
     if outputs := {pipe for pipe, fd in pipes.items() if fd}:
@@ -150,8 +162,11 @@ def clear_death_signal(folder: Path) -> None:
 def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
     """Edit the threads' images so that they restart the system call that the take interrupted.
 
-    The plugin has done the same to the live threads (criu_cow_c/rewind.h). x86_64 only, where `syscall` has
-    two bytes.
+    Our plugin in criu has done the same to the live threads (criu_cow_c/base/rewind.h). x86_64 only, where
+    the `syscall` instruction has two bytes.
+    @@ snapshot/image_edits/skeleton.py:(_TASK_ALIVE, _TASK_STOPPED)
+    The values of `task_state` in criu's core images for a running and a stopped process
+    (criu/include/proc_parse.h and images/core.proto).
     """
     for tid in tids:
         path = folder / f"core-{tid}.img"
@@ -169,8 +184,10 @@ _TASK_ALIVE, _TASK_STOPPED = 1, 3
 
 
 def mark_stopped(folder: Path) -> None:
-    """Make every task restore stopped, so that all start together. A stray SIGCONT may have resumed them
-    between our stop and criu's freeze; they were still captured at one instant."""
+    """Edit criu's images so that every process is restored stopped, and all can be started together. One may
+    have been dumped as running, if a stray SIGCONT came between our stop and criu's freeze; all were still
+    captured at one instant.
+    """
     for task in images.tasks(folder):
         _change_state(folder, task.ns_pid, _TASK_ALIVE, _TASK_STOPPED)
 
@@ -239,9 +256,10 @@ def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
 
 
 def append_to_log(folder: Path, pipes: Collection[str]) -> None:
-    """Set O_APPEND on the pipe ends that become our log: criu sets the flags of its image on whatever
-    descriptor it inherits (criu pipes.c, rst_file_params), and two incarnations, or stdout and stderr, must
-    not overwrite one another."""
+    """In criu's images, set O_APPEND on the pipe ends that a restore replaces with the job's log file. criu
+    sets the image's flags on whatever descriptor it inherits (criu pipes.c, rst_file_params), and two
+    incarnations, or stdout and stderr, must not overwrite one another.
+    """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     for entry in entries:

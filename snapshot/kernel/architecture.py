@@ -24,7 +24,9 @@ _NUMBERS = {
     "ioprio_set": (251, 30),
     "ioprio_get": (252, 31),
 }
-"""asm/unistd_64.h and asm-generic/unistd.h. Numbers from 424 up are the same everywhere."""
+"""System call numbers by name, on x86_64 (asm/unistd_64.h) and on aarch64 (asm-generic/unistd.h). Numbers
+from 424 up are the same everywhere.
+"""
 
 
 def call_number(name: str) -> int:

@@ -20,7 +20,9 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.namespaces import in_namespace
 
 _UNLIMITED = 1 << 62
-"""Version 1 writes LONG_MAX rounded down to pages for "no limit"."""
+"""The size from which a cgroup's memory limit counts as none: version 1 writes LONG_MAX rounded down to pages
+for "no limit".
+"""
 _MIB = 1 << 20
 
 
@@ -31,7 +33,9 @@ class MemoryGroup:
     place: str
     """The cgroup's folder, or "the machine"."""
     limit: int
-    """Bytes: memory.max, or memory.high where that is lower (above it the kernel slows the job down)."""
+    """The memory limit in bytes: memory.max, or memory.high where that is lower (above it the kernel slows
+    the job down).
+    """
     usage: int
     reclaimable: int
     """Bytes of `usage` that are page cache of files: the kernel reclaims them before it kills."""
@@ -59,9 +63,9 @@ class PidsGroup:
     limit: int
     tasks: int
     peak: int = 0
-    """The most tasks so far; 0 before Linux 6.1."""
+    """The most tasks that the cgroup has had at once (pids.peak); 0 before Linux 6.1."""
     refused: int = 0
-    """How many forks have failed at a limit."""
+    """How many forks in the cgroup have failed at a pids.max limit."""
     keeps_shadows: bool = False
     """True with cgroup version 2, where shadows can't leave the group and count against its limit; see
     :func:`leave_pids_groups`.
@@ -79,7 +83,7 @@ class Hierarchy:
     controllers: frozenset[str]
     """The controllers of a version 1 hierarchy. Version 2 lists them in each folder."""
     root: str
-    """Which group is mounted: "/", or a container's own."""
+    """The path of the cgroup that appears at the mount point: "/", or a container's own cgroup."""
     mount: Path
 
 
@@ -99,11 +103,13 @@ def _mounted() -> list[Hierarchy]:
 
 @contextmanager
 def node_cgroup_view() -> Iterator[list[Hierarchy]]:
-    """Let the calling thread see groups as the node does, if it may. Yields the mounted hierarchies.
+    """Move the calling thread into the node's cgroup namespace for the block, if that is needed and
+    permitted. Yields the mounted cgroup hierarchies.
 
-    With version 2, runtimes give an agent's container a cgroup namespace. There the node's mount and other
-    containers' groups have paths like /../.., and no process can be moved into them (cgroup_namespaces(7);
-    cgroups(7), nsdelegate). With `hostPID`, pid 1 has the node's namespace.
+    With cgroup version 2, runtimes give an agent's container its own cgroup namespace. There the node's mount
+    and other containers' groups have paths like /../.., and no process can be moved into them
+    (cgroup_namespaces(7); cgroups(7), nsdelegate). With Kubernetes' `hostPID`, pid 1 has the node's
+    namespace.
     """
     mounted = _mounted()
     with ExitStack() as visit:
@@ -154,7 +160,7 @@ def folders(pids: Iterable[int], controller: str) -> list[Path]:
 
 
 def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None:
-    """Read a group's files; None if it has no limit or was removed."""
+    """Read a cgroup's memory limit and usage; None if it has no limit or was removed."""
     try:
         if (folder / "memory.max").exists():
             limit = min(_number(folder / "memory.max"), _number(folder / "memory.high"))
@@ -209,7 +215,7 @@ def swap_left(places: Iterable[Path]) -> int:
 
 
 def pids_group(folder: Path) -> PidsGroup | None:
-    """Read a group's files; None if it has no limit or was removed."""
+    """Read a cgroup's task limit and count; None if it has no limit or was removed."""
     try:
         limit, tasks = _number(folder / "pids.max"), _number(folder / "pids.current")
         peak = _number(folder / "pids.peak") if (folder / "pids.peak").exists() else 0
@@ -229,10 +235,12 @@ def pids_of(pids: Iterable[int]) -> list[PidsGroup]:
 
 
 def leave_pids_groups(pids: Iterable[int]) -> None:
-    """Move some processes into our own pids group, so that they do not count against their own limit.
+    """Move some processes, such as shadows, into our own pids cgroup, so that they do not count against the
+    job's task limit.
 
-    This applies only if pids have a hierarchy of their own: in version 2 that would move their memory as
-    well, and a process that shares memory with a job must die before it when the job's memory runs out.
+    This is done only if the pids controller has a hierarchy of its own (version 1). In version 2 they would
+    leave the job's memory cgroup too, and a shadow must stay there to be killed first when the job's memory
+    runs out.
     """
     ours = folders([os.getpid()], "pids")
     if not ours or not (ours[0] / "tasks").exists():  # a file of version 1
@@ -245,9 +253,9 @@ def leave_pids_groups(pids: Iterable[int]) -> None:
 
 
 def join(member: int, pids: Iterable[int]) -> None:
-    """Move processes into all the groups of `member`.
+    """Move processes into all the cgroups that the process `member` is in.
 
-    :raises OSError: a group is out of our sight or read-only, or a process has exited.
+    :raises OSError: a cgroup is not visible to us or is read-only, or a process has exited.
     """
     with node_cgroup_view() as mounted:
         wanted = _membership(member)

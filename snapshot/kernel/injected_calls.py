@@ -41,9 +41,10 @@ class InjectedCall:
 
 
 def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
-    """Run calls in threads of one pid namespace. That destroys their SVE registers.
+    """Make stopped threads of one pid namespace execute these system calls. On aarch64 that destroys their
+    SVE vector registers.
 
-    :returns: why the first call that failed did; empty if none did.
+    :returns: the reason for the first call that failed; empty if none did.
     :raises InjectedCallFailedError: a thread may have been left changed.
     """
     if not calls:
@@ -65,8 +66,8 @@ def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
 
 
 def _code_address(tid: int) -> int:
-    """Return the address of some private code of a process. The program's own comes early, so few mappings
-    are read.
+    """Return the start of a process's first private, executable file mapping, where a system call can be
+    injected; 0 if it has none. The program's own code comes early, so few mappings are read.
     """
     with (procfs.PROC / f"{tid}/maps").open("rb") as maps:
         rows = map(bytes.split, maps)

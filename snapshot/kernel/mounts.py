@@ -18,7 +18,9 @@ class Mount:
     id: int
     device: int
     source: str
-    """The folder of that device that is mounted."""
+    """The folder within the mounted file system that appears at the mount point (mountinfo's `root`
+    field).
+    """
     point: str
     flags: tuple[str, ...]
     """The options of this mount."""

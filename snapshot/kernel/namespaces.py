@@ -11,7 +11,9 @@ from typing import BinaryIO, Literal
 from cw_snapshot._system.libc import setns
 
 _FLAGS = {"net": 0x40000000, "ipc": 0x08000000, "cgroup": 0x02000000}
-"""linux/sched.h: the kinds that one thread of several can enter and leave."""
+"""The CLONE_NEW* flag for setns(2) of each kind of namespace that one thread of a multithreaded process can
+enter and leave (linux/sched.h).
+"""
 
 
 @contextmanager

@@ -1,4 +1,6 @@
-"""A job's orphans: helpers whose parent has exited, and which the init above the job's root has adopted."""
+"""A job's orphans: its processes whose parent has exited, and which the init above the job's root process has
+adopted.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 SHADOW_COMM = "cw-shadow"
-"""Name of a shadow in /proc/PID/comm, set by the shadow maker."""
+"""The name of every shadow in /proc/PID/comm, set by our plugin in criu when it makes one."""
 
 CONTAINER_INITS = frozenset(
     {"tini", "tini-static", "dumb-init", "catatonit", "docker-init", "podman-init"}
@@ -22,7 +24,7 @@ orphans.
 
 def looks_like_shadow(pid: int) -> bool:
     """Return whether a process has a shadow's name and no descriptors. That is no proof, so a take reads only
-    the shadows in its journal.
+    the shadows that our plugin in criu has reported to it.
 
     :raises ProcessGoneError: it has exited.
     """
@@ -30,7 +32,9 @@ def looks_like_shadow(pid: int) -> bool:
 
 
 def adopting_parent(root: int) -> int:
-    """Return the parent of `root`, if it adopts the orphans of a pid namespace that is not ours; else 0."""
+    """Return the parent of the job's root process `root`, if it is what adopts the job's orphans: the init of
+    the job's own pid namespace, or our cw-reaper; else 0.
+    """
     with suppress(ProcessGoneError, PermissionError):
         parent = procfs.read_stat(root).ppid
         if (
@@ -43,8 +47,8 @@ def adopting_parent(root: int) -> int:
 
 
 def reaper_of(root: int) -> int:
-    """Return the init whose command is `root`, and whose other children therefore belong to that
-    job; else 0.
+    """Return the pid of the init (cw-init, tini and the like) that started the process `root` as its one
+    command, and whose other children are therefore orphans of that job; else 0.
     """
     with suppress(ProcessGoneError):
         if (parent := adopting_parent(root)) and procfs.read_stat(parent).comm in {

@@ -33,10 +33,12 @@ _IS_SWAPPED = 1 << 4
 _IS_PFNZERO = 1 << 5
 _IS_HUGE = 1 << 6
 _IS_GUARD = 1 << 8
-"""The category of guard regions, since Linux 6.15. They are reported as swapped, and can't be read."""
+"""The PAGEMAP_SCAN category of guard regions (MADV_GUARD_INSTALL), since Linux 6.15. They are reported as
+swapped, and can't be read.
+"""
 
 _REGIONS = 32768
-"""Regions requested per call, 24 bytes each; the same number as criu uses."""
+"""How many address ranges one PAGEMAP_SCAN call may return, 24 bytes each; the same number as criu uses."""
 
 _PM_PRESENT = 1 << 63
 _PM_SWAPPED = 1 << 62
@@ -45,7 +47,9 @@ _PM_GUARD = 1 << 58
 """The bit of a guard region in the pagemap file, since Linux 6.15."""
 _PM_EXCLUSIVE = 1 << 56
 _PM_FRAME = (1 << 55) - 1
-"""Page frame number of a present page; 0 without CAP_SYS_ADMIN."""
+"""The bits of a /proc/PID/pagemap entry that hold a present page's frame number. They read as 0 without
+CAP_SYS_ADMIN.
+"""
 _FALLBACK_PAGES = 1 << 17
 """Pages read from the pagemap file at once, 8 bytes each."""
 _NEARBY_PAGES = 512
@@ -133,7 +137,7 @@ def _zero_frame() -> int:
 
 
 def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
-    """Merge adjacent regions."""
+    """Merge the adjacent ones among the address ranges that PAGEMAP_SCAN has returned."""
     if not len(regions):
         return []
     starts, ends = regions[:, 0], regions[:, 1]
@@ -146,7 +150,7 @@ def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
 
 
 def join(runs: Iterable[tuple[int, int]]) -> Runs:
-    """Merge adjacent runs; they must be ascending and disjoint."""
+    """Merge adjacent (start, bytes) ranges; they must be ascending and disjoint."""
     out: Runs = []
     for start, size in runs:
         if out and out[-1][0] + out[-1][1] == start:
@@ -162,7 +166,7 @@ def runs_of(addresses: npt.NDArray[np.uint64]) -> Runs:
 
 
 def addresses_of(runs: Runs) -> npt.NDArray[np.uint64]:
-    """Return the address of every page of some runs."""
+    """Return the address of every page in some (start, bytes) ranges."""
     if not runs:
         return np.empty(0, np.uint64)
     starts, sizes = np.array(runs, np.uint64).T
@@ -213,8 +217,8 @@ class Pagemap:
         return self._from_file(start, end, lambda entries: entries & np.uint64(_PM_GUARD) != 0)
 
     def huge_pages(self, start: int, end: int) -> Runs | None:
-        """Return the runs of huge pages; None without PAGEMAP_SCAN. It takes 0.7 ms per GiB of small pages,
-        and smaps_rollup 15 to 25.
+        """Return the (start, bytes) ranges that are on huge pages; None without PAGEMAP_SCAN. It takes 0.7 ms
+        per GiB of small pages, where reading smaps_rollup takes 15 to 25 ms.
         """
         if not self._categories:
             return None
@@ -301,7 +305,9 @@ class Pagemap:
 
 
 def _is_private(entries: Entries) -> npt.NDArray[np.bool_]:
-    """Return which entries of the pagemap file are pages that :meth:`Pagemap.private_pages` names."""
+    """Return a mask of the entries of /proc/PID/pagemap whose pages have content of their own: not a file's
+    page, the zero page or a guard region.
+    """
     present = entries & np.uint64(_PM_PRESENT) != 0
     swapped = entries & np.uint64(_PM_SWAPPED) != 0
     others = entries & np.uint64(_PM_FILE | _PM_GUARD) != 0

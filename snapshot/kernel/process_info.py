@@ -24,7 +24,7 @@ class ProcessInfo:
 
     @property
     def who(self) -> str:
-        """The pid and name, for a finding's evidence."""
+        """The process's pid and name, as text for a finding."""
         return f"pid {self.member.pid} ({self.comm})"
 
     @property

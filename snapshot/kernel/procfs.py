@@ -21,9 +21,11 @@ PROC = Path("/proc")
 _READ_BYTES = 1 << 14
 _TICKS = os.sysconf("SC_CLK_TCK")
 PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
-"""Bytes: 4 KiB on x86_64; 4, 16 or 64 KiB on aarch64."""
+"""This machine's page size in bytes: 4 KiB on x86_64; 4, 16 or 64 KiB on aarch64."""
 STORED_PAGE = 4096
-"""Bytes of a repository's page, on every machine. Files are padded to it, and sinks get multiples of it."""
+"""The page size in bytes that a repository uses, whatever the machine's. Stored files are padded to it, and a
+restore writes data in multiples of it.
+"""
 
 
 class ProcessGoneError(CwError):
@@ -56,7 +58,7 @@ class ProcessStat:
     pgrp: int
     session: int
     starttime: int
-    """Clock ticks after boot; with the pid it identifies a process uniquely."""
+    """When the process started, in clock ticks after boot; with the pid it identifies a process uniquely."""
     cpu_seconds: float = 0.0
     """CPU time of all its threads."""
     terminal: int = 0
@@ -76,7 +78,9 @@ class Mapping:
     device: str
     inode: int
     name: str
-    """Path, `[heap]`, `[stack]`, `[vdso]`, `[anon:…]` or empty; ` (deleted)` kept."""
+    """What is mapped: a path, `[heap]`, `[stack]`, `[vdso]`, `[anon:…]` or empty. A path keeps its suffix `
+    (deleted)`.
+    """
 
     @property
     def private(self) -> bool:
@@ -185,7 +189,7 @@ def status(pid: int) -> dict[str, str]:
 
 
 def status_bytes(status: dict[str, str], *fields: str) -> int:
-    """Return the sum of some sizes of a :func:`status`; missing fields count as 0."""
+    """Return the sum in bytes of some size fields of a parsed /proc/PID/status; missing fields count as 0."""
     return 1024 * sum(int(status.get(field, "0 kB").split()[0]) for field in fields)
 
 
@@ -335,7 +339,7 @@ def meminfo() -> dict[str, int]:
 
 
 def pid_max() -> int:
-    """Return the number of pids; they wrap around there."""
+    """Return kernel.pid_max, the value at which pids wrap around."""
     return int((PROC / "sys/kernel/pid_max").read_text())
 
 

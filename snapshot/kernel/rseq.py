@@ -24,8 +24,8 @@ def kernel_too_old() -> bool:
 
 
 def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that turn rseq off in a new job, if the kernel is too old and the user has not set
-    the tunable.
+    """Return the environment variables that turn glibc's rseq off in a new job, if the kernel is too old for
+    criu to dump rseq and the user has not set that glibc tunable.
     """
     tunables = environment.get("GLIBC_TUNABLES", "")
     if not kernel_too_old() or f"{_TUNABLE}=" in tunables:

@@ -28,10 +28,14 @@ _CAUSES = {
     "R": " (it gets no CPU, is in a long system call, or somebody sends it SIGCONT)",
     "S": " (it sleeps: somebody sends it SIGCONT, or has frozen a cgroup that we can't see)",
 }
-"""Why a thread that got SIGSTOP may still be in a state."""
+"""For error messages: the likely reasons why a thread has not stopped after SIGSTOP, by its state letter in
+/proc.
+"""
 
 _MIN_ORPHAN_SCANS = 16
-"""How often a stop may scan for new orphans even after its deadline. A quiet job needs two scans."""
+"""How many scans for newly orphaned processes an attempt to stop a tree may make, even if its deadline has
+passed. A job that creates none needs two.
+"""
 
 
 class TreeGoneError(CwError):
@@ -74,7 +78,9 @@ class Tree:
     stopped_before: frozenset[int] = frozenset()
     """Pids that somebody else stopped; they stay stopped."""
     reaper: int = 0
-    """The init that adopts the job's orphans, if the root is its command."""
+    """The pid of the init that started the tree's root process and adopts the job's orphaned processes; 0 if
+    there is none.
+    """
     orphans: tuple[TreeProcess, ...] = ()
     """The processes whose parent has exited, and which are now siblings of the root."""
 
@@ -84,7 +90,9 @@ class Tree:
 
     @property
     def stopped_by_us(self) -> frozenset[int]:
-        """The processes that ran before :func:`stop`, by their pids in their own namespace."""
+        """The processes that we stopped, as opposed to those that were stopped already, by their pids in
+        their own namespace.
+        """
         return frozenset(m.ns_pid for m in self.living if m.pid not in self.stopped_before)
 
 
@@ -236,8 +244,9 @@ class _StopAttempt:
         """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that its child stopped.
 
         util-linux's `script` and `su --pty` would stop themselves in turn, after our SIGCONT and forever.
-        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we send one first that says
-        nothing. It is in the snapshot, and covers the stop of a restore too.
+        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we first send one that
+        reports no child. That pending signal is saved in the snapshot, and so hides the stop during a restore
+        too.
         """
         if parent in self._parents:
             return

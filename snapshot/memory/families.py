@@ -21,15 +21,17 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs, addresses_of, runs_of
 UInt64Array = npt.NDArray[np.uint64]
 
 MIN_SHARED_PAGES = 64
-"""A parent and child that share fewer pages form no family. Any two processes share a few by chance, and a
-family costs three small images."""
+"""The fewest pages that a parent and child must share after a fork for us to store them once and restore them
+shared. Any two processes share a few by chance, and recording that costs three small image files.
+"""
 _WAITS = (0.0, 0.002, 0.008, 0.03, 0.1)
-"""Seconds to wait before each new reading of pages that have no frame. The kernel thread that moves them may
-have lost its CPU.
+"""Seconds to wait before each new reading of /proc/PID/pagemap for pages that showed no page frame, as they
+do while the kernel migrates them. The kernel thread that does so may have lost its CPU.
 """
 _MOST_MOVING = 4096
-"""If this many pages stay without a frame, they are in swap and not being moved: the kernel moves a huge
-page's worth at a time (mm/migrate.c, NR_MAX_BATCHED_MIGRATION).
+"""The number of pages without a page frame from which we stop reading them again, unless it is falling. So
+many are in swap and not being migrated: the kernel moves a huge page's worth at a time (mm/migrate.c,
+NR_MAX_BATCHED_MIGRATION).
 """
 
 
@@ -48,16 +50,22 @@ class ForkFamily:
     """A group of forked processes and the pages that they share, with one content for each address."""
 
     root: int
-    """The member with no parent in the family."""
+    """The pid of the topmost of these processes that share pages after a fork: the one whose parent is not
+    among them.
+    """
     addresses: UInt64Array
     """The addresses of the shared pages, ascending."""
     origins: npt.NDArray[np.int64]
-    """The member from which each page is to be read."""
+    """For each shared page, in address order, the pid of the process from which to read it."""
     members: Mapping[int, UInt64Array]
-    """For each member the addresses at which it has the family's page."""
+    """By pid, the addresses at which that process still has the page that the group shares since a fork, and
+    no copy of its own.
+    """
 
     def pieces(self) -> list[tuple[int, int, int]]:
-        """Return the shared pages as (member to read from, start, bytes), ascending."""
+        """Return the pages that these forked processes share, as (pid to read from, start address, bytes),
+        ascending.
+        """
         breaks = np.flatnonzero(np.diff(self.origins)) + 1
         found = []
         for part in np.split(np.arange(len(self.addresses)), breaks):
@@ -70,14 +78,16 @@ class ForkFamily:
 
 
 def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]) -> dict[int, TaskPages]:
-    """Find the frames of the pages of tasks that do not run. A single task shares nothing, and is left out.
+    """Return, by pid, the physical page frames of the pages `runs` of stopped processes, to find those that
+    they share. Returns nothing for a single process, which shares nothing.
 
     The kernel moves pages at any time, to compact memory (Documentation/mm/page_migration.rst). A frame
-    counts if two readings agree, with all tasks read in between: otherwise a reused frame could pass for a
-    shared one. An address whose frame is unknown in one task is read again in all, so that its frames are of
-    one moment.
+    counts if two readings agree, with all processes read in between: otherwise a reused frame could pass for
+    a shared one. An address whose frame is unknown in one process is read again in all, so that its frames
+    are of one moment.
 
-    :param read: the frames of some runs of a task; 0 for a page that is in swap or being moved.
+    :param read: returns the frames of some address ranges of a process; 0 for a page that is in swap or being
+        moved.
     """
     if len(runs) < 2:
         return {}
@@ -115,10 +125,10 @@ def _indices_of(addresses: UInt64Array, wanted: UInt64Array) -> npt.NDArray[np.i
 
 
 def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[ForkFamily]:
-    """Find the fork families of a tree.
+    """Find the groups of a tree's processes that still share pages after a fork.
 
-    :param pages: the pages of every task whose pages can be shared, parents before children.
-    :param parents: the parent of each task.
+    :param pages: by pid, the pages of every process whose pages can be shared, parents before children.
+    :param parents: the parent of each process.
     """
     shared: dict[int, list[npt.NDArray[np.bool_]]] = {pid: [] for pid in pages}
     group = {pid: pid for pid in pages}
@@ -155,7 +165,9 @@ def _chosen(pages: TaskPages, masks: Sequence[npt.NDArray[np.bool_]]) -> TaskPag
 
 
 def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> ForkFamily:
-    """Build a family. If its branches have different pages at an address, pick the most shared one."""
+    """Build the record of a group of forked processes and the pages that they share. If different subgroups
+    share different pages at one address, keep the page that most processes have.
+    """
     address = np.concatenate([pages.addresses for _, pages in candidates])
     frame = np.concatenate([pages.frames for _, pages in candidates])
     pids = np.array([pid for pid, _ in candidates], np.int64)

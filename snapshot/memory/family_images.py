@@ -1,14 +1,15 @@
-"""Storing the shared pages of fork families in criu's images, in the form of an incremental dump's parent.
+"""Storing the pages that processes share after a fork in criu's images, as if an earlier, incremental dump
+held them.
 
-The folder `family` beside the images holds, for each family, one file of pages and for each member
-a pagemap that describes it; the member's own pagemap names those of its pages that are there
-(PE_PARENT, criu/include/pagemap.h). criu then restores them before it forks the children, and what
-a child has in common with its parent stays shared (criu/mem.c, restore_priv_vma_content). criu
-finds the folder by a link named `parent` (criu/include/image.h, CR_PARENT_LINK).
+The folder `family` beside the images holds one file of pages for each group of such processes, and for each
+process a pagemap image that describes this file; the process's own pagemap names those of its pages that are
+there (PE_PARENT, criu/include/pagemap.h). criu then restores them before it forks the children, and what a
+child has in common with its parent stays shared (criu/mem.c, restore_priv_vma_content). criu finds the folder
+by a link named `parent` (criu/include/image.h, CR_PARENT_LINK).
 
-criu shares between mappings that begin and end at the same addresses (criu/mem.c, check_cow_vmas). A heap
-that one of them has extended since the fork would not be shared, so we split the members' mappings where
-those of others end.
+criu shares only between mappings that begin and end at the same addresses (criu/mem.c, check_cow_vmas). A
+heap that one process has extended since the fork would not be shared, so we split each process's mappings
+where those of the others end.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ PE_PARENT, PE_PRESENT = 1, 4
 _NR_PAGES = 2
 """The protobuf field number of a pagemap entry's page count, whose name differs between criu 4.1 and 4.2."""
 _MOST_MAPPINGS = 30_000
-"""Half of what vm.max_map_count allows by default. A member that would have more is not split."""
+"""The most mappings that a process may have after we split them to keep pages shared with its parent or
+children: half of vm.max_map_count's default. If it would have more, none is split.
+"""
 
 
 def pages_name(family: ForkFamily) -> str:
@@ -44,8 +47,8 @@ def pages_name(family: ForkFamily) -> str:
 
 
 def write(folder: Path, family: ForkFamily) -> None:
-    """Write a fork family's pagemap images, and point its members' images at them. The pages themselves are
-    not written.
+    """Write criu's pagemap images for the pages that a group of processes share after a fork, and make each
+    process's own pagemap refer to them. The pages' content is not written.
     """
     (folder / FOLDER).mkdir(mode=0o700, exist_ok=True)
     present = [pagemap_entry(start, size, PE_PRESENT) for start, size in runs_of(family.addresses)]
@@ -63,7 +66,9 @@ def write(folder: Path, family: ForkFamily) -> None:
 
 
 def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
-    """In the images, split the members' mappings that have shared pages at each other's boundaries."""
+    """In criu's images, split the mappings in which forked processes share pages, so that they begin and end
+    at the same addresses in all of them. Only then does criu restore the pages as shared.
+    """
     mm = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
     cuts = np.unique(
         [end for m in mm.values() for v in m.vmas if _shares(v, family) for end in (v.start, v.end)]
@@ -77,7 +82,9 @@ def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
 
 
 def _shares(vma: Any, family: ForkFamily) -> bool:
-    """Return whether a mapping has pages of the family and can be split."""
+    """Return whether a mapping holds pages that this group of forked processes shares, and can be split: it
+    is private, and neither a stack nor hugetlbfs.
+    """
     kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
     whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
     if not vma.status & kind or vma.flags & whole:
@@ -100,7 +107,9 @@ def _split_mapping(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
 
 
 def link(folder: Path) -> None:
-    """Create the link `parent`, by which a restoring criu finds the folder of shared pages."""
+    """Create the symbolic link `parent` among criu's images, by which a restoring criu finds the folder of
+    the pages that processes share after a fork.
+    """
     if (folder / FOLDER).is_dir() and not (folder / _LINK).is_symlink():
         (folder / _LINK).symlink_to(FOLDER)
 
@@ -119,11 +128,12 @@ def run_of(entry: Any) -> tuple[int, int]:
 
 
 class FamilyPages:
-    """A stream source that reads a fork family's shared pages in the order of its pages image.
+    """Reads, for a take, the pages that a group of processes share after a fork: each once, in address order,
+    as the content of one image file.
 
-    :param readers: pid to read from, for each origin.
-    :param still_valid: called for each origin after the last read.
-    :param release: called for each origin when its pages are no longer needed.
+    :param readers: by the pid of a process, the pid of its shadow, from which pages are read.
+    :param still_valid: called with each process that was read, after the last read; False if its shadow died.
+    :param release: called with each such process when its shadow is no longer needed.
     """
 
     def __init__(

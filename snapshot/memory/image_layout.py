@@ -13,12 +13,12 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.memory import family_images
 
 _ACCESS = ((1, "r"), (2, "w"), (4, "x"))
-"""PROT_READ, PROT_WRITE and PROT_EXEC."""
+"""The bits PROT_READ, PROT_WRITE and PROT_EXEC, each with its letter in /proc/PID/maps."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class DumpedMapping:
-    """A mapping in human-readable form."""
+    """A memory mapping of a process in a snapshot, in human-readable form."""
 
     start: int
     end: int
@@ -30,18 +30,26 @@ class DumpedMapping:
 
 @dataclass(frozen=True, slots=True)
 class FamilyShare:
-    """The pages that a process shares with the others of its fork family."""
+    """The pages that a process in a snapshot shares with its parent or children since a fork, and where they
+    are stored.
+    """
 
     pages: str
-    """Name of the family's pages image."""
+    """Name of the image file that stores the pages which a group of processes share after a fork."""
     places: Runs
-    """Where the pages of that image are in memory, in the order of the image."""
+    """The memory ranges, as (address, bytes), of all pages in the image file of fork-shared pages, in that
+    file's order.
+    """
     own: Runs
-    """Those of the pages that this process has."""
+    """The memory ranges, as (address, bytes), in which this process has the pages that its group shares after
+    a fork, and no copies of its own.
+    """
 
 
 def is_needed(name: str) -> bool:
-    """Return whether this module reads the image that has this stream name."""
+    """Return whether the file with this name in a snapshot is one of criu's mm or pagemap images, which are
+    needed to read a process's memory layout.
+    """
     kind, _, file = name.partition("/")
     return (
         file.startswith("pagemap-") if kind == family_images.FOLDER else file.startswith(("mm-", "pagemap-"))
@@ -70,7 +78,9 @@ _OF_FILES = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
 
 
 def family_share(folder: Path, ns_pid: int) -> FamilyShare | None:
-    """Return the pages that a process shares with its fork family; None if it is in none."""
+    """Return the pages that a dumped process shares with its parent or children since a fork; None if the
+    snapshot records none.
+    """
     listing = folder / family_images.FOLDER / f"pagemap-{ns_pid}.img"
     if not listing.exists():
         return None

@@ -59,7 +59,7 @@ class SavedRegion:
 
 
 Spans = Sequence[tuple[int, int]]
-"""(start, end) of mappings."""
+"""Memory mappings, each as its start and end address."""
 
 
 def save_regions(pid: int, spans: Spans) -> list[SavedRegion]:
@@ -79,7 +79,7 @@ def save_regions(pid: int, spans: Spans) -> list[SavedRegion]:
 
 
 class ProcessPages:
-    """A stream source that reads the private pages of one process.
+    """Reads the private pages of one process, for a take to store.
 
     :param pid: where to read: a shadow, or the stopped process itself.
     :param spans: the mappings to read from there.
@@ -113,11 +113,15 @@ class ProcessPages:
         return sorted(self._here + [(r.start, len(r.data)) for r in self._saved])
 
     def read_from_process(self) -> Runs:
-        """Return the runs that are read from the process or shadow, without those that were saved earlier."""
+        """Return the (address, bytes) ranges that are read from the process or its shadow, without those that
+        were already copied during the pause.
+        """
         return self._here
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
-        """Exclude pages of the process that are stored with another source."""
+        """Do not read the pages at these addresses: the process shares them after a fork, and they are stored
+        once, separately.
+        """
         pages = addresses_of(self._here)
         self._here = runs_of(pages[~np.isin(pages, addresses, assume_unique=True)])
 
@@ -169,7 +173,7 @@ def private_ranges(mappings: Sequence[Vma]) -> Ranges:
 
 
 class ProcessSink:
-    """A page sink that writes into a restored process while criu still holds it.
+    """Writes a snapshot's pages into a restored process while criu still keeps it stopped.
 
     :param pid: in our pid namespace.
     :param mappings: its mappings, from the images.
@@ -196,7 +200,9 @@ class ProcessSink:
             raise PageWriteFailedError(pid=self._memory.pid, address=failed.address, why=why) from failed
 
     def _without_preserved(self, start: int, data: Buffer) -> Iterator[Piece]:
-        """Yield the parts of a piece that lie outside the preserved ranges."""
+        """Yield (address, bytes) for the parts of `data`, which belongs at `start`, that lie outside the
+        ranges that a restore must not overwrite (the threads' rseq areas).
+        """
         at, end = start, start + len(data)
         index = bisect_right(self._kept_ends, start)
         while index < len(self._kept) and self._kept[index].start < end:

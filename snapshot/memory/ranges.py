@@ -1,4 +1,6 @@
-"""Sets of addresses, with operations whose cost grows with the number of runs and not of pages."""
+"""Sets of memory addresses, with operations whose cost grows with the number of contiguous ranges and not of
+pages.
+"""
 
 from __future__ import annotations
 

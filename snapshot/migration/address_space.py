@@ -1,4 +1,6 @@
-"""Finding the private pages of one process or its shadow, and packing them into batches."""
+"""Finding the private pages of one process or its shadow, and packing them into the batches in which a
+migration sends them.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +43,10 @@ class AddressSpace:
 
     @classmethod
     def read(cls, pid: int) -> AddressSpace:
-        """Read /proc/PID/smaps, but only two of each mapping's lines.
+        """Return a process's private mappings from /proc/PID/smaps. Only each mapping's first line and its
+        VmFlags are parsed.
 
-        :raises ProcessGoneError: it has exited.
+        :raises ProcessGoneError: the process has exited.
         """
         try:
             block, *blocks = os.fsdecode((PROC / str(pid) / "smaps").read_bytes()).split("\nVmFlags:")
@@ -77,7 +80,7 @@ class AddressSpace:
 
 
 def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
-    """Return a mask of the addresses that lie in `runs`."""
+    """Return a boolean mask of the addresses that lie in one of the (start, bytes) ranges `runs`."""
     edges = np.array(runs, np.uint64).reshape(-1, 2).cumsum(axis=1).ravel()
     inside: npt.NDArray[np.bool_] = np.searchsorted(edges, addresses, side="right") % 2 == 1
     return inside
@@ -88,13 +91,13 @@ class PageSet:
     """A set of pages of one process that is to be sent to the target."""
 
     pid: int
-    """The process or shadow to read them from, in our pid namespace."""
+    """The process or shadow from which to read these pages, as a pid in our namespace."""
     ns_pid: int
-    """The process that they belong to, in the job's pid namespace."""
+    """The process that these pages belong to, as a pid in the job's namespace."""
     addresses: UInt64Array
     exclusive: bool = False
-    """True if no other process shares them. Then they are read with process_vm_readv(2), which is faster but
-    would unshare pages.
+    """True if no other process shares these pages. Then they are read with process_vm_readv(2), which is
+    faster than /proc/PID/mem but would make the kernel copy a shared page.
     """
     zeros: list[UInt64Array] | None = None
     """If not None, pages of zeros are collected here instead of sent, because the target has zeros there
@@ -106,7 +109,8 @@ class PageSet:
         return len(self.addresses) * PAGE_SIZE
 
     def batches(self, count: Callable[[int, int], None]) -> Iterator[BatchPacker]:
-        """Yield a function for each batch that reads its pages and packs them.
+        """Split these pages into batches for sending, and yield for each a function that reads its pages into
+        a send buffer.
 
         :param count: called for each batch with the bytes that were read, and the bytes that are sent.
         """

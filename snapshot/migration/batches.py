@@ -25,7 +25,10 @@ from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 VERSION = 1
 _HEAD = struct.Struct("<BB6xQQ")
-"""Version, kind, and two numbers: pid and count of runs for pages, size and offset for a message."""
+"""The header of each batch of data that a migration sends: format version, kind, and two numbers. For pages
+these are the pid and the count of address ranges; for a control message, its total size and this part's
+offset.
+"""
 _RUN = struct.Struct("<QQ")
 _LENGTH = struct.Struct("<Q")
 MAX_PAGES = (BATCH_BYTES - _HEAD.size) // (PAGE_SIZE + _RUN.size)
@@ -43,16 +46,22 @@ class BatchDamagedError(CwError):
 
 
 class BatchKind(IntEnum):
-    """What a batch holds. Each kind of control message is sent at most once, in this order."""
+    """What a batch of data from a migration's source to its target holds: pages, or part of a control
+    message. Each kind of control message is sent at most once, in this order.
+    """
 
     PAGES = 0
     FIRST_SKELETON = 1
     FIRST_SHARES = 2
-    """Says which pre-copied pages processes share, and ends the pre-copy."""
+    """The message that ends the pre-copy. It lists the pages that processes share with their parents after a
+    fork, which were sent only once.
+    """
     LAST_SHARES = 3
     LAST_SKELETON = 4
     RUNS = 5
-    """Lists all pages that the tree has, and means that all have been sent."""
+    """The source's last message. It lists the address ranges of all pages that the tree has in the pause, and
+    means that all have been sent.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +72,9 @@ class PageBatch:
 
 @dataclass(frozen=True, slots=True)
 class ControlMessage:
-    """A JSON document, and the bytes that it describes."""
+    """What a migration's source sends other than pages, such as the skeleton: a JSON document, and the binary
+    data that it describes.
+    """
 
     kind: BatchKind
     document: Any
@@ -93,12 +104,16 @@ class ControlMessage:
 
 
 def page_area(buffer: memoryview, count: int) -> memoryview:
-    """Return the part of a batch's buffer that takes the content of `count` pages."""
+    """Return the part of a migration's send buffer, after the header, into which the content of `count` pages
+    goes.
+    """
     return buffer[_HEAD.size : _HEAD.size + count * PAGE_SIZE]
 
 
 def finish_page_batch(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
-    """Finish a batch whose :func:`page_area` is filled. Returns its length."""
+    """Complete a send buffer that already holds the content of some pages, by writing the header and the
+    table of their addresses. Returns the bytes to send.
+    """
     _HEAD.pack_into(buffer, 0, VERSION, BatchKind.PAGES, ns_pid, len(runs))
     at, table = _HEAD.size + sum(size for _, size in runs), pack_runs(runs)
     buffer[at : at + len(table)] = table
@@ -120,16 +135,19 @@ def _split(data: memoryview, sizes: Sequence[int]) -> list[memoryview]:
 
 
 class BatchDecoder:
-    """Decodes batches in any order, from any thread."""
+    """Decodes the batches of pages and control messages that a migration's target receives, in any order and
+    from any thread.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._begun: dict[BatchKind, tuple[memoryview, int]] = {}
 
     def unpack(self, batch: memoryview) -> PageBatch | ControlMessage | None:
-        """Return a batch's pages, which point into its buffer, or the message that it completes; else None.
+        """Decode one batch of data from a migration's source. Return its pages, which point into `batch`, or
+        the control message whose last missing part it is; None if that message is still incomplete.
 
-        :raises BatchDamagedError: it is not a batch of this version.
+        :raises BatchDamagedError: it is malformed, or of another format version.
         """
         try:
             version, kind, first, second = _HEAD.unpack_from(batch)

@@ -46,7 +46,9 @@ class CopyRound:
     sent; parents first.
     """
     runs: dict[int, Runs] = field(default_factory=dict)
-    """All pages of each process."""
+    """By pid, the (start, bytes) ranges of all private pages that the process has, whether or not this round
+    sends them.
+    """
 
     @property
     def bytes(self) -> int:
@@ -100,9 +102,10 @@ class PreCopyBaseline:
         return all(member.ns_pid in self._pagemaps for member in tree.living)
 
     def add_changes(self, found: CopyRound, tree: Tree, member: TreeProcess, layout: AddressSpace) -> None:
-        """Add to `found` the pages of one process that the target lacks.
+        """Add to `found` the pages of one process that the migration's target lacks: those that are new or
+        changed since the pre-copy.
 
-        :raises ProcessGoneError: it has exited.
+        :raises ProcessGoneError: the process has exited.
         """
         pid, ns_pid = member.pid, member.ns_pid
         with Pagemap(pid) as pagemap:
@@ -129,7 +132,8 @@ class PreCopyBaseline:
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
     def shares_message(self, found: CopyRound, kind: BatchKind) -> ControlMessage:
-        """Return the message that tells the target which pages processes share.
+        """Return the message that tells the target which pages each process shares with an ancestor after a
+        fork, and so gets from that ancestor's pre-copy.
 
         Call it once the pre-copy's pages are sent, because pages of zeros, which were not sent, are left out.
         """
@@ -168,8 +172,8 @@ def _needing_shadow(ns_pid: int) -> Iterator[None]:
 def _share(
     found: CopyRound, ns_pid: int, ancestor: int, addresses: UInt64Array, same: npt.NDArray[np.bool_]
 ) -> npt.NDArray[np.bool_]:
-    """Record that a process gets the `same` pages from its ancestor, unless they are few. Return the mask of
-    those recorded.
+    """Record that the target can give a process the pages marked in `same` from its ancestor's pre-copy, so
+    that they need not be sent; nothing is recorded if they are few. Return the mask of those recorded.
     """
     if np.count_nonzero(same) < MIN_SHARED_PAGES:
         return np.zeros_like(same)

@@ -51,12 +51,15 @@ class _MigrationDump(TreeTake):
 
 
 class PreCopyDump(_MigrationDump):
-    """The dump before the pre-copy: an ordinary take up to `go` that copies no memory. Pages that no shadow
-    has are sent in the pause.
+    """The dump before a migration's pre-copy: like a take, it pauses the tree, dumps its skeleton, makes
+    shadows and resumes it, but it stores no memory. Pages that no shadow has are sent in the migration's
+    final pause.
     """
 
     records: Sequence[FileRecord] = ()
-    """The tree's files, after :meth:`image_bundle`."""
+    """The records (path, size and so on) of the files that the tree uses; empty until :meth:`image_bundle` is
+    called.
+    """
     _drain_for = ""
 
     def _read_while_stopped(self) -> None:
@@ -68,15 +71,17 @@ class PreCopyDump(_MigrationDump):
         )
 
     def keep_shadows(self) -> Mapping[int, int]:
-        """Keep the shadows until :meth:`end`. Returns :attr:`ShadowPages.pids`."""
+        """Keep the shadows alive until :meth:`end`. Returns our pid of each process's shadow, by the
+        process's pid in the job's namespace.
+        """
         return self._keep_shadows().pids
 
     def parents(self) -> dict[int, int]:
         return {task.ns_pid: task.parent for task in images.tasks(self._images)}
 
     def image_bundle(self) -> ImageBundle:
-        """Return the skeleton from which the target checks files and lays out memory. It is never
-        restored.
+        """Return the skeleton of the dump before the pre-copy, with its metadata and file contents. The
+        target uses it only to check files and prepare room for the pages, and never restores it.
         """
         assert self._root_facts is not None
         carried = self._files.capture(self._images, self._root_facts, self.tree)
@@ -102,7 +107,8 @@ class FinalDump(_MigrationDump):
     _on_frozen: Callable[[], None]
 
     def dump(self, on_frozen: Callable[[], None]) -> None:
-        """Dump the stopped tree, lock its connections and rewind its interrupted system calls.
+        """Dump the stopped tree, block the packets of its connections, and set its threads to restart the
+        system calls that the stop interrupted.
 
         :param on_frozen: called as soon as pages may be read.
         """
@@ -123,13 +129,15 @@ class FinalDump(_MigrationDump):
         self._on_frozen()
 
     def _read_while_stopped(self) -> None:
-        """Do nothing: :meth:`image_bundle` reads the files later in the pause."""
+        """Do nothing at the point where a take reads memory and files of the stopped job: a migration reads
+        the files later in the pause, in :meth:`image_bundle`.
+        """
 
     def image_bundle(
         self, layouts: Mapping[int, AddressSpace], first: PreCopyDump
     ) -> tuple[ImageBundle, list[dict[str, Any]]]:
-        """Return the skeleton to restore, and the tree's sockets with the addresses that their packets really
-        have.
+        """Return the skeleton that the target will restore, and the tree's sockets with the addresses that
+        their packets have on the network, after any NAT.
         """
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
@@ -143,7 +151,9 @@ class FinalDump(_MigrationDump):
         return ImageBundle(self._describe(self._files.records), read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:
-        """Let criu finish. The tree stays stopped, and its connections locked."""
+        """Let criu finish the dump and detach. The tree stays stopped, and the packets of its connections are
+        still dropped.
+        """
         self._running_session.release(self.time_left)
         return PausedTree.of(self.tree, self.time_left(), table=self._table)
 

@@ -24,7 +24,9 @@ _SOCKET = ".cw-socket"
 
 
 class CreatedPath(NamedTuple):
-    """A file or folder that was created for the tree."""
+    """A file or folder that a migration's target has created for the arriving tree, recorded so that an abort
+    can remove it.
+    """
 
     path: str
     inode: int
@@ -33,7 +35,9 @@ class CreatedPath(NamedTuple):
 
 
 class SocketDivertingCriu(Criu):
-    """A criu with the preloaded library that carries out :func:`divert_socket`."""
+    """A criu with our preloaded library that binds unix sockets in a temporary folder beside their paths,
+    which a migration's source may still be using.
+    """
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
         ours = native_dir() / "cw_bind_aside.so"
@@ -41,9 +45,10 @@ class SocketDivertingCriu(Criu):
 
 
 def divert_socket(path: str, owner: Credentials | None) -> None:
-    """Make criu bind the socket of this path in a temporary folder beside it.
+    """Make the restoring criu bind the unix socket of this path in a temporary folder beside it, because the
+    migration's source may use the path until the commit.
 
-    :param owner: who criu acts as; None for root.
+    :param owner: the user that criu acts as; None for root.
     """
 
     def make() -> None:
@@ -60,14 +65,19 @@ def publish_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
 
 
 def _publish(path: str) -> None:
-    """If the folder has been closed to the owner since criu bound the socket, the job goes on without it."""
+    """Rename a restored unix socket from its temporary folder to its real `path`, after the migration's
+    commit. If the socket is gone, or the job's owner may no longer write to the folder, the job goes on
+    without that path.
+    """
     lost = suppress(FileNotFoundError, PermissionError)
     with lost, open_path(Path(path).parent) as folder, open_path(path + _DIVERTED_SUFFIX) as aside:
         os.rename(_SOCKET, Path(path).name, src_dir_fd=aside.fd, dst_dir_fd=folder.fd)
 
 
 def drop_sockets(paths: Iterable[str], owner: Credentials | None) -> None:
-    """Remove the folders of diverted sockets. They hold no regular file, so none is ever deleted."""
+    """Remove the temporary folders in which criu bound the unix sockets of these paths on a migration's
+    target. Only sockets and folders are deleted, never a regular file.
+    """
     for path in paths:
         call_as(owner, partial(_drop, path))
 
@@ -85,8 +95,8 @@ def _drop(path: str) -> None:
 
 
 def commit(made: Iterable[CreatedPath]) -> None:
-    """Delete the backups of replaced shared memory files. Other backups stay beside the new files, as after a
-    restore.
+    """After a migration's commit, delete the backups of the files in /dev/shm that the target replaced.
+    Backups of other files stay beside the new ones, as after a restore.
     """
     for one in made:
         if one.aside and one.path.startswith("/dev/shm/"):
@@ -95,7 +105,9 @@ def commit(made: Iterable[CreatedPath]) -> None:
 
 
 def undo(made: Sequence[CreatedPath]) -> None:
-    """Remove the created paths that nobody has replaced since, and put back what they replaced."""
+    """After an aborted migration, remove the files and folders that the target created, unless somebody has
+    replaced them since, and put back the files that they replaced.
+    """
     for one in sorted(made, reverse=True):  # folders after their content
         with suppress(OSError), open_path(Path(one.path).parent) as folder:
             path = folder.path / Path(one.path).name

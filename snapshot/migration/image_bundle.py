@@ -15,7 +15,9 @@ from cw_snapshot.snapshot.kernel.vm_io import Buffer
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
 
 _MAPPED_BYTES = 1 << 20
-"""Larger images, which hold shared memory, are mapped instead of copied."""
+"""The size from which an image file of criu's is mmapped for sending instead of read. Such large images hold
+the job's shared memory.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +26,9 @@ class ImageBundle:
     images: Mapping[str, Buffer]
     """The content of criu's images, by file name."""
     carried: Mapping[str, FileContents]
-    """The content of the job's files that are sent along, by stream name."""
+    """The content of those of the job's files that a migration sends to the target with the skeleton, by the
+    name under which each file's metadata refers to it.
+    """
 
     def to_message(self, kind: BatchKind) -> ControlMessage:
         carried = [[name, file.size, [at for at, _ in file.parts]] for name, file in self.carried.items()]

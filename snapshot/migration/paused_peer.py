@@ -42,7 +42,7 @@ class PausedPeer:
         self.times = PauseTimes()
 
     def open(self) -> None:
-        """Claim the tree and start its guard.
+        """Reserve the tree, so that no other operation works on it, and start its guard.
 
         :raises TreeBusyError: a take is working on it.
         """
@@ -53,7 +53,9 @@ class PausedPeer:
         )
 
     def stop(self) -> None:
-        """Stop every task, and rewind the system calls that this interrupts, as a take does."""
+        """Stop every process of the tree, and set its threads to restart the system calls that this
+        interrupts, as a take does.
+        """
         assert self._rewinder is not None and self._rewinder.stdin is not None, "open() comes first"
         tree = self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
         self._stopped = True
@@ -61,13 +63,13 @@ class PausedPeer:
             pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
 
     def check(self, ends: Collection[InTransitEnd]) -> None:
-        """Raise `ConnectionInTransitError` if the tree waits for one of these TCP endpoints, which a
-        migrating tree leaves behind.
+        """Raise `ConnectionInTransitError` if this tree still expects data from one of `ends`: TCP sockets of
+        a migrating tree that are closed or not yet accepted, and so can't move with it.
         """
         refuse_awaited_by(self._tree, ends)
 
     def paused_tree(self) -> PausedTree:
-        """Return the stopped tree.
+        """Return a record of the stopped tree, from which any process of this node can resume it.
 
         :raises TreeDisturbedError: somebody has resumed or killed a process.
         """

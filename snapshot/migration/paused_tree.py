@@ -1,7 +1,7 @@
-"""A stopped tree that waits for a migration to commit or abort.
+"""A record of a stopped tree that waits for a migration to commit or abort.
 
-No process holds it. Any process of its node can carry out the decision from the JSON alone, any number of
-times.
+No tracer or guard is attached to the tree. Any process of its node can resume or kill it from the record's
+JSON alone, and doing so twice is harmless.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _POLL = 0.0005
 _EXIT = timedelta(minutes=2)
 """How long a killed tree may take to exit. Freeing a terabyte takes about a minute."""
 _CPUCLOCK_SCHED = 2
-"""include/linux/posix-timers_types.h"""
+"""The low bits of the clock id that reads a process's exact CPU time (include/linux/posix-timers_types.h)."""
 
 
 class TreeDisturbedError(CwError):
@@ -83,7 +83,9 @@ class PausedProcess(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PausedTree:
-    """A stopped tree with locked connections, which can be resumed or discarded."""
+    """A tree that is stopped for a migration, with the packets of its connections dropped. It can be resumed
+    or killed.
+    """
 
     boot: str
     """The machine's boot id, because pids mean nothing after a reboot."""
@@ -95,10 +97,14 @@ class PausedTree:
     table: str = ""
     """The nftables table that drops the packets of its connections."""
     sockets: tuple[str, ...] = ()
-    """Paths that its unix sockets take over when it is unlocked."""
+    """On a migration's target, the real paths of the tree's unix sockets. They are bound in temporary
+    folders, and renamed to these paths after the commit.
+    """
     made: tuple[CreatedPath, ...] = ()
     owner: Credentials | None = None
-    """The user as whom the sockets are bound; None for root."""
+    """The user as whom the tree's unix sockets are bound and renamed on a migration's target; None
+    for root.
+    """
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
@@ -166,7 +172,9 @@ class PausedTree:
         return self
 
     def unlock(self) -> None:
-        """Move the tree's unix sockets to their real paths, and unlock its connections."""
+        """Move the tree's unix sockets from their temporary folders to their real paths, and stop dropping
+        the packets of its connections.
+        """
         file_changes.publish_sockets(self.sockets, self.owner)
         if self.table:
             lock.release(self.table)
@@ -206,10 +214,11 @@ class PausedTree:
         file_changes.undo(self.made)
 
     def undo_file_changes(self) -> bool:
-        """Undo the file changes of a target that died before it dismissed its guard.
+        """Remove the files and socket folders that a migration's target created for this tree, when the
+        target's worker has died before dismissing its guard.
 
-        Return False, and do nothing, while its cw-init lives: criu could still bind a socket, and without the
-        temporary folder would take the source's path.
+        Return False, and do nothing, while the tree's cw-init lives: criu could still bind a unix socket, and
+        without its temporary folder would take the path that the source uses.
         """
         if self._same_boot() and PausedProcess(self.init, self.init_starttime).state() not in "ZX":
             return False
@@ -239,10 +248,10 @@ def _cpu_ns(pid: int) -> int:
 
 
 def dismiss_take_guard(guard: Guard) -> None:
-    """Tell a take's guard to leave the tree alone.
+    """Tell a take's guard not to resume the tree, even if we die.
 
-    :raises GuardTookOverError: the guard has taken over. It says so before it reads its file for the last
-        time.
+    :raises GuardTookOverError: the guard has already begun to resume it. It announces that before it reads
+        our instructions for the last time, so we check both before and after writing them.
     """
     guard.raise_if_took_over()
     guard.record_resumed()

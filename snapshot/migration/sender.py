@@ -8,20 +8,26 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 BATCH_BYTES = 2 << 20
-"""The size of the largest batch."""
+"""The most bytes in one batch of pages or control data that a migration's source sends to its target."""
 
 BatchPacker = Callable[[memoryview], int]
-"""A function that fills a reused buffer of BATCH_BYTES with one batch, and returns the batch's length."""
+"""A function that writes one batch of a migration's pages or control data into a reused send buffer of
+BATCH_BYTES, and returns the bytes written.
+"""
 
 
 class PageSender(Protocol):
-    """Delivers each batch to the target exactly once and unchanged, or fails."""
+    """Delivers each batch of a migration's pages or control data to the target node exactly once and
+    unchanged, or fails.
+    """
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
-        """Send the batches, and return when the target has processed all of them.
+        """Send batches of pages or control data to the migration's target, and return when it has processed
+        all of them. Each is given as a function that fills a send buffer.
 
-        Several threads pack and deliver them, in any order; to order batches, make two calls. Calls may
-        overlap. The first error, of a batch or of the network, is raised once no batch is being packed.
+        Several threads fill and deliver them, in any order; to order batches, make two calls. Calls may
+        overlap. The first error, of such a function or of the network, is raised once none of them is
+        running.
 
         :param urgent: use a connection of their own, so that they do not queue behind pages.
         """

@@ -124,7 +124,9 @@ class MigrationSource:
 
     @property
     def log(self) -> Path | None:
-        """The log of the latest criu, until :meth:`end`."""
+        """The path of criu's log of the migration's latest dump; None if there is none yet, or :meth:`end`
+        has removed it.
+        """
         return next((log for log in (self._last.log, self._first.log) if log and log.exists()), None)
 
     @property
@@ -188,9 +190,11 @@ class MigrationSource:
         self._last.stop()
 
     def skeleton(self) -> list[dict[str, Any]]:
-        """Dump the tree and send its skeleton. Changed pages are sent in the background.
+        """Dump the stopped tree and send its skeleton. Pages that changed since the pre-copy are sent in the
+        background.
 
-        :returns: the tree's sockets, with the addresses that their packets really have.
+        :returns: the tree's sockets, with the addresses that their packets have on the network, after any
+            NAT.
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
@@ -224,7 +228,9 @@ class MigrationSource:
         self._last.dismiss_guard()
 
     def end(self) -> None:
-        """Remove the shadows and work files. The tree and its nftables table stay as they are."""
+        """Remove the shadows and temporary files. The tree stays as it is, and so does the nftables table
+        that blocks its connections.
+        """
         self._close(self._last.end, self._first.end)
 
     def abort(self) -> None:

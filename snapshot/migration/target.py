@@ -64,7 +64,10 @@ class _TargetRestore(TreeRestore):
     made: tuple[CreatedPath, ...] = ()
 
     def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool) -> None:
-        """Write the images of a bundle and decide about its files. It replaces :meth:`plan`."""
+        """Write out the criu images that the migration's source has sent, and decide for each of the job's
+        files whether to use this node's copy, write it or refuse. It takes the place of a normal restore's
+        :meth:`plan`.
+        """
         bundle.write_images(self.images)
         files.carried |= bundle.carried
         decisions = files.decide(self._files.records, self._metadata, running=running)
@@ -84,7 +87,9 @@ class _TargetRestore(TreeRestore):
             self._old.write_copies(self._files.decisions, files.write_file, self.images)  # before the pause
 
     def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
-        """Run :meth:`prepare`, and pass `record` what is needed to undo its file changes."""
+        """Put the job's files in place as a restore does (:meth:`prepare`), and call `record` with what is
+        needed to undo that if the migration aborts.
+        """
         coming = [
             CreatedPath(
                 d.record.path,
@@ -183,12 +188,12 @@ class MigrationTarget:
 
     @property
     def root(self) -> int:
-        """The root's pid in the tree's namespace, known after :meth:`pre_copy`."""
+        """The pid of the tree's root process in its own pid namespace, known after :meth:`pre_copy`."""
         return int(self.metadata["root"])
 
     @property
     def log(self) -> Path | None:
-        """criu's log, until :meth:`end`."""
+        """The path of the restoring criu's log. The file exists until :meth:`end`."""
         return self._restore.log if self._restore else None
 
     @property
@@ -196,8 +201,8 @@ class MigrationTarget:
         return self._restore.notes if self._restore else []
 
     def receive(self, batch: memoryview) -> None:
-        """Process one batch, whose buffer may be reused afterwards. A batch of pages blocks until
-        :meth:`pre_copy` has started criu.
+        """Process one batch of pages or control data from the source; its buffer may be reused afterwards.
+        For pages, this blocks until :meth:`pre_copy` has started criu.
         """
         with self._recording_failure():
             self._raise_if_failed()
@@ -239,16 +244,18 @@ class MigrationTarget:
             self._await(BatchKind.FIRST_SHARES, None)
 
     def open(self) -> None:
-        """Load what the pause will need, while the job still runs."""
+        """Load the code that blocks connections with nftables while the job still runs, so that loading it
+        does not lengthen the pause.
+        """
         self._raise_if_failed()
         lock.preload()
 
     def rebuild(self, record: Callable[[PausedTree], None] = lambda _: None) -> None:
-        """Restore the final skeleton and complete its memory. The tree stays stopped, and its connections
-        locked.
+        """Restore the skeleton that was dumped in the pause, and complete the tree's memory. The tree stays
+        stopped, and the packets of its connections are dropped.
 
-        :param record: stores what needs :meth:`PausedTree.undo_file_changes` if we die: the guard removes no
-            files.
+        :param record: called to save a list of the files and sockets that we create, so that
+            :meth:`PausedTree.undo_file_changes` can remove them if we die. The guard removes no files.
         """
         restore, staging = self._restore, self._staging
         assert restore is not None and staging is not None, "pre_copy() comes first"
@@ -285,7 +292,9 @@ class MigrationTarget:
         self._restore.dismiss_guard()
 
     def end(self) -> None:
-        """Remove the work files. The tree and its nftables table stay as they are."""
+        """Remove the migration's temporary files. The tree stays as it is, and so does the nftables table
+        that blocks its connections.
+        """
         self._stop_receiving()
         if self._restore is not None:
             self._restore.end()

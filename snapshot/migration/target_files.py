@@ -1,7 +1,8 @@
-"""Deciding about a migrating tree's files on the target, while the source still runs and may share them.
+"""Deciding on a migration's target whether to use, write or refuse each of the tree's files, while the source
+still runs and may share the file system.
 
-The rules are those of a restore, with two changes. A file that may be the source's own is never changed. And
-content is hashed only before the pause.
+The rules are those of a restore, with two differences. A file that may be the very one that the source uses
+is never changed. And content is hashed only before the pause.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
 
 
 def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
-    """Raise :class:`FilesNotThereError` with the cause of each refusal, but no advice about snapshots."""
+    """Raise :class:`FilesNotThereError` if any of the job's files was refused on the migration's target. It
+    lists each file's cause, without a restore's advice about snapshots.
+    """
     if lines := {
         f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is FileAction.REFUSE
     }:
@@ -67,9 +70,10 @@ class TargetFiles:
     def decide(
         self, records: Sequence[FileRecord], metadata: Mapping[str, Any], *, running: bool
     ) -> list[FileDecision]:
-        """Decide about every file; nothing is changed.
+        """Decide for each of the migrating job's files whether to use this node's copy, write it or refuse.
+        Nothing is changed.
 
-        :param running: the source has run since these records were made.
+        :param running: the job has run on the source since `records` were made.
         """
         decisions = []
         for group in group_by_path(records).values():

@@ -28,7 +28,9 @@ _SETRESUID, _SETRESGID, _SETGROUPS = (147, 149, 159) if architecture.ARM else (1
 _FACCESSAT2, _AT_EACCESS, _AT_EMPTY_PATH = 439, 0x200, 0x1000
 _CAPABILITY_VERSION, _WORD = 0x20080522, 32
 _OVER_FILES = 0x1F
-"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID (linux/capability.h)."""
+"""The bit mask of the capabilities that override file permissions: CAP_CHOWN, CAP_DAC_OVERRIDE,
+CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID (linux/capability.h).
+"""
 _NO_GROUP = 65534
 _OPEN_FLAGS = {os.R_OK: os.O_RDONLY, os.W_OK: os.O_WRONLY, os.R_OK | os.W_OK: os.O_RDWR}
 _thread = threading.local()
@@ -161,8 +163,8 @@ def _check_by_opening(fd: int, wanted: int) -> None:
 
 
 def reopen(fd: int, flags: int) -> int:
-    """Open the file of an O_PATH descriptor. The mode of a user's own file does not stop them, since they
-    could change it.
+    """Open the file of an O_PATH descriptor for I/O. If the acting user owns the file, its permission bits do
+    not prevent that, since the owner could change them.
     """
     try:
         return os.open(f"/proc/self/fd/{fd}", flags)
@@ -176,8 +178,8 @@ def reopen(fd: int, flags: int) -> int:
 def set_owner_and_mode(fd: int, uid: int, gid: int, mode: int) -> None:
     """Set a new file's owner, group and mode.
 
-    Within :func:`call_as`, the file keeps an owner or group that the user may not change. A group other than
-    `gid` then gets no more rights than everybody.
+    When we act as a user (:func:`call_as`) who may not set that owner or group, the file keeps the one it
+    has. If its group then is not `gid`, the group gets no more permissions than "others".
     """
     try:
         os.fchown(fd, uid, gid)

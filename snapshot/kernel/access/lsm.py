@@ -12,7 +12,9 @@ from cw_snapshot.snapshot.kernel import procfs
 _ROOT = Path("/")
 APPARMOR, SELINUX, OTHER = "AppArmor", "SELinux", "a security module"
 _NO_LABEL = ("unconfined", "kernel")
-"""AppArmor's word for none, and SELinux's while it has no policy."""
+"""The labels that mean that a process is not confined: AppArmor's word for that, and what SELinux reports
+while it has no policy.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,12 +27,12 @@ class SecurityLabel:
 
 
 def label_of(pid: int) -> SecurityLabel | None:
-    """Return a process's security label; None if the kernel runs no module that labels processes.
+    """Return a process's AppArmor or SELinux label; None if the kernel runs neither.
 
-    We learn that from our own attributes, so a label that can't be read is an error and never counts as
-    missing.
+    Whether it runs one is read from our own /proc attributes, so a label that can't be read is an error and
+    never counts as missing.
 
-    :raises ProcessGoneError: it has exited.
+    :raises ProcessGoneError: the process has exited.
     """
     proc = _ROOT / "proc"
     for file in ("attr/apparmor/current", "attr/current"):
@@ -44,8 +46,8 @@ def label_of(pid: int) -> SecurityLabel | None:
 
 
 def _is_served(attribute: Path) -> bool:
-    """Return whether a security module provides this attribute. One that is built in but off answers EINVAL
-    (security/security.c).
+    """Return whether a security module provides this file of /proc/PID/attr. One that is built in but off
+    answers EINVAL (security/security.c).
     """
     try:
         attribute.read_bytes()
@@ -72,8 +74,13 @@ def must_inherit(label: SecurityLabel | None) -> bool:
 
 
 def hidden_from_criu(module: str) -> str:
-    """Return why a criu that has our mounts would not find the module (criu/lsm.c, kerndat_lsm);
-    else empty.
+    """Return why a criu that sees our mounts would not detect that AppArmor or SELinux is active (criu/lsm.c,
+    kerndat_lsm); empty if it would.
+    @@ snapshot/kernel/access/rights.py:(SETGID, SETUID, SYS_PTRACE)
+    The bit masks of CAP_SETGID, CAP_SETUID and CAP_SYS_PTRACE (linux/capability.h).
+    @@ snapshot/kernel/access/rights.py:(_DETACH, _SEIZE, _INTERRUPT, _GET_FILTER)
+    The request numbers of PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER
+    (linux/ptrace.h).
     """
     if module == APPARMOR:
         return "" if (_ROOT / "sys/kernel/security/apparmor").exists() else "securityfs is not mounted"

@@ -22,9 +22,13 @@ from cw_snapshot.snapshot.kernel import architecture, procfs
 _T = TypeVar("_T")
 _OPENAT2 = 437
 _SETGROUPS = 159 if architecture.ARM else 116
-"""glibc's wrapper would change all threads (nptl(7))."""
+"""The number of the system call setgroups. We make it directly, because glibc's wrapper would change all
+threads (nptl(7)).
+"""
 _CONFINED = 0x01 | 0x04 | 0x08
-"""RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS and RESOLVE_BENEATH (openat2(2))."""
+"""The flags that keep openat2(2) inside one folder and mount, and from following links: RESOLVE_NO_XDEV,
+RESOLVE_NO_SYMLINKS and RESOLVE_BENEATH.
+"""
 
 
 class ContainerRoot:
@@ -55,7 +59,7 @@ class ContainerRoot:
 
 
 Root = Path | ContainerRoot
-"""A job's root folder."""
+"""The folder that a job sees as `/`: a path, or a container's root held by a descriptor."""
 
 
 def of_process(pid: int) -> Root:
@@ -67,7 +71,9 @@ def of_process(pid: int) -> Root:
 
 
 def pid_inside(root: Root) -> int:
-    """Return the pid of a process that has the job's mounts and network."""
+    """Return the pid of a process in the job's mount and network namespaces: the container's process, or ours
+    if the job is in no container.
+    """
     return root.pid if isinstance(root, ContainerRoot) else os.getpid()
 
 
@@ -81,10 +87,15 @@ def open_beneath(folder: int, path: str, flags: int) -> int:
 
 
 def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
-    """Call `work`; for a sandbox in a user namespace, with the file permissions of its user.
+    """Call `work`. If `root` is that of a container in another user namespace, do so with the file
+    permissions of the container's user.
 
-    That user can mount any folder of the host anywhere, and the sandbox's tmpfs refuse files of an unmapped
-    uid such as ours (EOVERFLOW). It takes a thread: a new fsuid clears the parent-death signal (prctl(2)).
+    That user can mount any folder of the host anywhere, and the container's tmpfs mounts refuse files of an
+    unmapped uid such as ours (EOVERFLOW). It runs in a separate thread, because a new fsuid clears the
+    parent-death signal (prctl(2)).
+    @@ snapshot/kernel/access/symlink_ban.py:(_MOUNT_SETATTR, _NOSYMFOLLOW, RECURSIVE, _NOFOLLOW)
+    The system call number of mount_setattr(2), its attribute MOUNT_ATTR_NOSYMFOLLOW (since Linux 5.14), and
+    its flags AT_RECURSIVE and AT_SYMLINK_NOFOLLOW.
     """
     if not isinstance(root, ContainerRoot) or root.user is None:
         return work()

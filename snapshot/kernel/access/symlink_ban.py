@@ -14,8 +14,8 @@ _MOUNT_SETATTR, _NOSYMFOLLOW, RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x10
 
 
 def available() -> bool:
-    """Return whether the kernel can ban symbolic links on a mount. The probe works because it checks the
-    attribute before the path.
+    """Return whether the kernel can ban following symbolic links on a mount. The probe needs no real mount,
+    because mount_setattr(2) checks the attribute before the path.
     """
     try:
         set_on_mount(b"", 0, ban=True)
@@ -25,7 +25,8 @@ def available() -> bool:
 
 
 def apply(pid: int, *, ban: bool) -> None:
-    """Ban or allow links on all of a process's mounts but /proc. The namespace must be one that we made.
+    """Ban or allow following symbolic links on all of a process's mounts but /proc. Its mount namespace must
+    be one that we made.
 
     :raises OSError: the process has exited.
     """

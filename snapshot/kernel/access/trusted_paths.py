@@ -42,11 +42,11 @@ class PathHandle:
     fd: int
     stat: os.stat_result
     above: Sequence[int]
-    """The descriptors of the folders on the way to it."""
+    """The descriptors of the folders that were walked through to reach this file or folder."""
 
     @property
     def exposed(self) -> bool:
-        """Whether a user other than root can write one of the folders on the way."""
+        """Whether a user other than root can write to one of the folders on the path to this file."""
         return any(seen.st_uid or seen.st_mode & _OTHERS_WRITE for seen in map(os.fstat, self.above))
 
     @property
@@ -57,7 +57,8 @@ class PathHandle:
 
 @contextmanager
 def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -> Iterator[PathHandle]:
-    """Walk an absolute path, following only trusted links, and yield an O_PATH handle of what it names.
+    """Walk an absolute path, following only symbolic links that no other user could have made or replaced,
+    and yield an O_PATH handle of what it names.
 
     :param root: our path to the job's file system root.
     :param make: create what is missing, as folders with this mode.
@@ -73,19 +74,25 @@ def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -
 
 
 def stat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """Return a path's `stat`, following links only as :func:`open_path` does."""
+    """Return a path's `stat`, following only symbolic links that no other user could have made or
+    replaced.
+    """
     with open_path(path, root) as held:
         return held.stat
 
 
 def lstat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
-    """Return a path's `lstat`, following links in its folders only as :func:`open_path` does."""
+    """Return a path's `lstat`. Among its folders, only symbolic links that no other user could have made or
+    replaced are followed.
+    """
     with open_path(Path(path).parent, root) as folder:
         return os.lstat(Path(path).name or ".", dir_fd=folder.fd)
 
 
 def exists(path: str | Path, root: Root = ROOT) -> bool:
-    """Return whether a path exists, by the rules of :func:`lstat_path`."""
+    """Return whether a path exists. A symbolic link at its end is not followed, and one among its folders
+    only if no other user could have made or replaced it.
+    """
     try:
         lstat_path(path, root)
     except OSError:
@@ -125,9 +132,10 @@ def _refuse_foreign(link: str, seen: os.stat_result, folder: int) -> None:
 def _walk(
     fds: list[int], path: str, make: int | None, check: Callable[[str, os.stat_result, int], None]
 ) -> str:
-    """Extend `fds`, which holds the root, by a descriptor for each name on the way; return where it ends.
+    """Walk a path one name at a time, appending a descriptor for each to `fds`, which starts with that of the
+    root folder; return where the walk ends.
 
-    :param check: called with each link and its folder before the link is followed.
+    :param check: called with each symbolic link and its folder before the link is followed.
     """
     names, walked, links = path.split("/")[::-1], list[str](), 0
 
@@ -177,7 +185,7 @@ def _open(name: str, folder: int, make: int | None) -> int:
 
 
 def is_foreign(seen: os.stat_result) -> bool:
-    """Return whether the owner is neither root nor the caller, who may have come through sudo."""
+    """Return whether a file's owner is neither root nor the user who runs us, directly or through sudo."""
     return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
 
 

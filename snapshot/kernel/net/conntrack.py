@@ -30,11 +30,11 @@ from cw_snapshot.snapshot.kernel.net.netlink import (
 )
 
 Endpoints = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int]
-"""Address and port of both endpoints."""
+"""The two ends of a connection: source address, source port, destination address and destination port."""
 
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
-"""The errnos that mean there is no such connection, or that the kernel lacks nf_conntrack_netlink, in which
-case nothing was redirected.
+"""The errnos of a conntrack request that mean that the connection is not tracked, or that the kernel lacks
+nf_conntrack_netlink, in which case we have redirected no connection with NAT.
 """
 
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
@@ -171,8 +171,8 @@ def _request(verb: int, protocol: int, ends: Endpoints) -> bytes:
 
 @lru_cache(maxsize=1)
 def _socket(_pid: int, _network: int) -> int:
-    """Return a netlink descriptor that stays open, because closing it is slow after a change of nftables. The
-    parameters are the cache's key.
+    """Return a netlink descriptor for conntrack requests. It stays open, because closing it is slow after a
+    change of nftables. The parameters serve only to cache one for each process and network namespace.
     """
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
         sock.setblocking(True)

@@ -27,7 +27,7 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def attributes(data: bytes) -> dict[int, bytes]:
-    """Return the attributes in some bytes, by type."""
+    """Parse a sequence of netlink attributes, and return their payloads by type."""
     found, at = {}, 0
     while at + ATTRIBUTE.size <= len(data):
         length, kind = ATTRIBUTE.unpack_from(data, at)
@@ -42,7 +42,8 @@ def sock_diag() -> socket.socket:
 
 
 def request(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
-    """Send a request, and yield the body of each answer. After a plain :data:`REQUEST`, read only the first.
+    """Send a sock_diag request, and yield the body of each answer. If it asks for one socket and not for a
+    dump, read only the first answer.
 
     :raises OSError: the kernel's error.
     """

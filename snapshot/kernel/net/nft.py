@@ -14,7 +14,9 @@ from cw_snapshot.snapshot.native import tool
 
 NETLINK_NETFILTER = 12
 _HIGHEST_DESCRIPTOR = 900
-"""libnftables calls select(2) on its socket, which aborts at descriptor 1024."""
+"""The highest descriptor number at which we still load libnftables: it calls select(2) on its socket, which
+aborts from descriptor 1024 on.
+"""
 
 
 class NftError(Exception):
@@ -46,7 +48,9 @@ class _NftContext:
 
 
 _libraries: dict[tuple[int, int], _NftContext] = {}
-"""The contexts by pid and network namespace, since a netlink socket serves only one of each."""
+"""The open libnftables contexts, by pid and network namespace, since a context's netlink socket serves only
+one process and one namespace.
+"""
 
 
 def load_library() -> None:

@@ -70,7 +70,7 @@ class TcpSocket(NamedTuple):
     unacknowledged: int
     """Bytes sent but not acknowledged, plus one for a FIN."""
     inode: int
-    """0 if it has not been accepted yet, or has been closed."""
+    """The socket's inode number; 0 if it has not been accepted yet, or has been closed."""
 
 
 def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
@@ -86,8 +86,9 @@ def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
 
 
 def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:
-    """Destroy what remains of closed connections with these local and remote ends. It stays on a kernel
-    without CONFIG_INET_DIAG_DESTROY, and before Linux 6.0 in TIME_WAIT."""
+    """Destroy the kernel's remaining sockets of closed connections with these local and remote ends. That has
+    no effect on a kernel without CONFIG_INET_DIAG_DESTROY, nor before Linux 6.0 on sockets in TIME_WAIT.
+    """
     closed = (*DELIVERING, TcpState.FIN_WAIT2, TcpState.TIME_WAIT)
     with sock_diag() as link:
         for local, local_port, remote, remote_port in connections:
@@ -105,7 +106,7 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
 
 
 def can_destroy_time_wait() -> bool:
-    """Return whether :func:`destroy_closed` works for every state."""
+    """Return whether this kernel lets us destroy closed TCP sockets in every state, including TIME_WAIT."""
     with sock_diag() as link:
         nobody = (
             struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE

@@ -24,8 +24,8 @@ _ENTRY = struct.Struct("<iiiiiiQQQQ")
 _ENTRY_BYTES = 512
 _THREAD = struct.Struct("<iiiI")
 _THREAD_ROOM = 1 << 17
-"""How many threads the file has room for. The interrupted system calls of further threads are not
-restarted.
+"""How many threads the shadow journal, the file that we share with our plugin in criu, can list. System calls
+that the pause interrupts in further threads are not restarted.
 """
 _RESTARTED = 1
 _COUNT_AT = 12
@@ -47,7 +47,7 @@ class TooManyProcessesError(CwError):
 
 
 class JournalRequest(IntEnum):
-    """What the plugin should do when criu releases the tasks."""
+    """What our plugin in criu should do about making shadows when criu releases the dumped processes."""
 
     NONE = 0
     MAKE = 1
@@ -67,13 +67,17 @@ class ShadowState(IntEnum):
 
     PENDING = 0
     DIRTY = 1
-    """The shadow maker has changed the task's registers, signal mask or code, so it must not run."""
+    """To make the process fork its shadow, our plugin in criu has changed its registers, signal mask or code,
+    and not yet put them back. So it must not run.
+    """
     SHADOWED = 2
     FAILED = 3
 
 
 class ShadowStep(IntEnum):
-    """The shadow maker's current or failed step. Tests also use it to inject a fault."""
+    """The step of forking a shadow at which our plugin in criu is, or has failed. Tests also use it to inject
+    a fault.
+    """
 
     NONE = 0
     PREPARE = 1
@@ -86,7 +90,7 @@ class ShadowStep(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class InjectedShadowFault:
-    """Test switch: make the shadow maker fail at a step with an errno."""
+    """Test switch: make our plugin in criu fail with an errno at one step of forking a shadow."""
 
     step: ShadowStep
     errno: int
@@ -114,26 +118,33 @@ class PluginStats:
     """The counters of our plugin inside criu, for reports, tests and benchmarks."""
 
     shadow_seconds: float
-    """The time from the first to the last shadow."""
+    """The seconds that our plugin in criu took to fork a tree's shadows, from the first to the last."""
     smaps_made: int
-    """How many smaps files the plugin made up for criu without a page walk."""
+    """How many of criu's reads of /proc/PID/smaps our plugin answered with a generated file, sparing the
+    kernel's walk of the page tables.
+    """
     smaps_real: int
     scans_answered: int
-    """How many PAGEMAP_SCAN calls the plugin answered without a page walk."""
+    """How many of criu's PAGEMAP_SCAN ioctls our plugin answered itself, sparing the kernel's walk of the
+    page tables.
+    """
     scans_walked: int
     reads_answered: int
-    """How many reads of the pagemap file it answered so. They replace scans before kernel 6.7."""
+    """How many of criu's reads of /proc/PID/pagemap our plugin answered itself, sparing the kernel's walk of
+    the page tables. criu uses them instead of PAGEMAP_SCAN before kernel 6.7.
+    """
     reads_walked: int
 
 
 class ShadowJournal:
-    """A journal file shared with the plugin inside criu.
+    """The file in which we request shadows, and our plugin inside criu records what it has done to each
+    process to fork one.
 
-    It lives on a file system, not in anonymous memory, so that a repair finds it after every process of ours
-    has died.
+    It lives on a file system, not in anonymous memory, so that a half-changed process can be repaired after
+    every process of ours has died.
 
-    :param room: the most processes that it may have to hold.
-    :param hold: the longest time for which the plugin may hold tasks.
+    :param room: the most processes that the file may have to list.
+    :param hold: the longest time for which the plugin may keep the processes frozen.
     """
 
     def __init__(
@@ -192,7 +203,7 @@ class ShadowJournal:
 
     @property
     def fd(self) -> int:
-        """Descriptor to pass to criu."""
+        """The journal file's descriptor, which criu inherits for our plugin."""
         return self._fd
 
     @property
@@ -217,7 +228,9 @@ class ShadowJournal:
         return PluginStats(max(0, end - begin) / 1e9, *counts)
 
     def close(self) -> None:
-        """Remove the journal; no task may be dirty any more."""
+        """Remove the journal file. Call it only when every process that our plugin changed to fork a shadow
+        has its registers, signal mask and code back.
+        """
         self._map.close()
         os.close(self._fd)
         self._path.unlink(missing_ok=True)

@@ -18,12 +18,18 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 
 _RESERVE_PARTS = 32
-"""The job keeps a reserve of the limit divided by this ..."""
+"""The job's memory limit divided by this is the free memory below which a take kills its shadows to protect
+the job, before a lower and an upper bound are applied.
+"""
 _LEAST_RESERVE = 16 << 20
 _LARGEST_RESERVE = 512 << 20
-"""... within these bounds, and at most half of the headroom it had when it was stopped."""
+"""The upper bound, in bytes, of the free memory that a take reserves for the job by killing its shadows. The
+reserve is also at most half of what was free when the job was stopped.
+"""
 _FASTEST_WRITER = 8 << 30
-"""Bytes per second: more than a few CPUs can copy on write (about 1 GiB/s each)."""
+"""The highest rate, in bytes per second, at which we assume that a job's writes use up memory while it has
+shadows; it sets how often free memory is checked. A CPU copies on write at about 1 GiB/s.
+"""
 _LONGEST_WAIT = 0.25
 _SHORTEST_WAIT = 0.005
 
@@ -53,19 +59,21 @@ class ShadowKilledForMemoryError(CwError):
 
 
 def reserve(at_stop: MemoryGroup) -> int:
-    """Return the headroom in bytes below which the shadows are dropped."""
+    """Return the job's free memory, in bytes, below which a take kills its shadows to protect the job."""
     usual = min(max(at_stop.limit // _RESERVE_PARTS, _LEAST_RESERVE), _LARGEST_RESERVE)
     return min(usual, at_stop.headroom // 2)
 
 
 def wait_seconds(spare: int) -> float:
-    """Return how long the next check can wait when `spare` bytes are left."""
+    """Return how long the next check of the job's free memory can wait, when `spare` bytes are left before
+    its shadows must be killed.
+    """
     return min(_LONGEST_WAIT, max(_SHORTEST_WAIT, spare / _FASTEST_WRITER))
 
 
 class MemoryWatch:
-    """Watches all memory limits of some processes. Create it before they stop: its first reading is the
-    baseline.
+    """Watches the memory limits of a job's cgroups and machine during a take, so that its shadows can be
+    killed before memory runs out. Create it before the job stops: its first reading is the baseline.
 
     :param pids: the processes of the job.
     """
@@ -79,7 +87,7 @@ class MemoryWatch:
         self._short: MemoryGroup | None = None
 
     def read_limits(self) -> list[MemoryGroup]:
-        """Read the current limits."""
+        """Read the current memory limit and usage of the job's cgroups and of the machine."""
         return cgroups.memory_groups(self._folders)
 
     def spare(self) -> int:
@@ -91,9 +99,9 @@ class MemoryWatch:
         return min(spare, key=lambda pair: pair[0])
 
     def start(self, drop: Callable[[], None]) -> None:
-        """Start watching.
+        """Start watching the job's memory usage in the background.
 
-        :param drop: called once, when usage nears a limit.
+        :param drop: kills the shadows; called once, when usage nears a limit.
         """
         self._thread = threading.Thread(target=self._watch, args=(drop,), name="memory watch", daemon=True)
         self._thread.start()
@@ -139,7 +147,9 @@ def _restore_thread_priority() -> None:
 
 
 def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:
-    """Return the groups in which the kernel has killed a process meanwhile, as evidence."""
+    """Return a line for an error message about each cgroup in which the OOM killer has killed a process
+    between the two readings.
+    """
     kills = {group.place: group.oom_kills for group in before}
     return [
         f"{group}, {group.oom_kills - kills[group.place]} killed"

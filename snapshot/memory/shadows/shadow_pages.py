@@ -24,28 +24,30 @@ from cw_snapshot.snapshot.memory.shadows.sources import StreamSource
 from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
 
 _LEAST_FREED = 256 << 10
-"""The smallest range that a shadow is asked to free early: each costs a call, and splits a mapping."""
+"""The smallest range, in bytes, that a shadow is asked to unmap as soon as it has been read, to save memory.
+Each request costs a system call, and splits a mapping.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeStream:
-    """One stream that a take stores: its name in the snapshot, its source, and the lane whose pack files it
-    goes to.
+    """One named piece of data that a take stores, such as a process's pages or an image file: its name in the
+    snapshot, the object that reads it, and its `lane`, the group of pack files that it goes to.
     """
 
     name: str
     source: StreamSource
     lane: str
     size: int | None = None
-    """The size in bytes of a file; None for memory."""
+    """The size in bytes if the stored data is a file; None if it is a process's memory."""
 
 
 class ShadowPages:
-    """Keeps a tree's shadows alive, and provides their pages as streams.
+    """Keeps a tree's shadows alive, and provides readers of their pages for the take to store.
 
     :param space: inode of the job's pid namespace.
     :param made: pid of the shadow of each process, both inside that namespace.
-    :param watch: drops the shadows when memory runs short.
+    :param watch: kills the shadows when memory runs short.
     """
 
     def __init__(self, space: int, made: Mapping[int, int], ready: timedelta, watch: MemoryWatch) -> None:
@@ -61,12 +63,14 @@ class ShadowPages:
         self._cost_before: dict[int, int] = {}
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
-        """For each shrinking shadow, the size of its own stream and its resident bytes before
-        reading began.
+        """For each shadow that unmaps its pages as they are read: the bytes to read that it shares with no
+        other shadow, and its anonymous and swapped bytes before reading began.
         """
         self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
-        """The shadows' memory when they were dropped, or before they began to shrink if that is more."""
+        """The extra memory that the shadows have cost: the sum of each one's private bytes when it was killed
+        or, if that is more, before it began to unmap the pages already read.
+        """
 
     @property
     def pids(self) -> Mapping[int, int]:
@@ -81,12 +85,13 @@ class ShadowPages:
         *,
         stopped: bool = False,
     ) -> list[TakeStream]:
-        """Return a stream for each task's own pages, and one for the shared pages of each fork family. The
-        families' images are written to `folder`.
+        """Return what the take must store of memory: a reader for each process's own pages, and one for each
+        group of processes that share pages after a fork. criu's pagemap images of the shared pages are
+        written to `folder`.
 
-        :param shrinking: our pids of processes whose shadows free each page once it is read. A family's pages
-            are no part of a task's own stream, and stay.
-        :param stopped: the job has not run since the shadows were made, so they cost nothing yet.
+        :param shrinking: our pids of processes whose shadows unmap each of their own pages once it is read.
+            Shared pages stay mapped.
+        :param stopped: the job has not run since the shadows were made, so they cost no memory yet.
         """
         sources = {}
         for pid, task in memory.items():
@@ -106,10 +111,11 @@ class ShadowPages:
         return found
 
     def held_bytes(self) -> int | None:
-        """Return the most memory that the shadows can still cost, if all of them shrink; None when all are
-        gone.
+        """Return the most memory that the shadows can still cost, given that each unmaps its pages once they
+        are read; None when all shadows are gone.
 
-        We ask the kernel what they have freed, because cw-keeper may be behind, or unable to free it.
+        We ask the kernel what they have freed, because cw-keeper, which makes them unmap, may be behind or
+        unable to.
         """
         alive = set(filter(self._alive, self._shadow))
         held = sum(f.addresses.size * procfs.PAGE_SIZE for f in self.families if alive & f.members.keys())
@@ -127,7 +133,9 @@ class ShadowPages:
                 self._shadows.free(shadow, start, end)
 
     def _read_frames(self, sources: Mapping[int, StreamSource]) -> dict[int, TaskPages]:
-        """Return the frames of all pages that shadows may share."""
+        """Return the physical page frames of the shadows' pages, by pid, to find those that processes share
+        after a fork.
+        """
         runs = {pid: one.read_from_process() for pid, one in sources.items() if isinstance(one, ProcessPages)}
         with ExitStack() as stack:
             pagemaps = {pid: stack.enter_context(Pagemap(self._shadow[pid])) for pid in runs}
@@ -149,7 +157,9 @@ class ShadowPages:
         return self._shadows.alive(self._shadow[pid])
 
     def _drop(self, pid: int) -> None:
-        """Count one stream as read. After the last one, record the shadow's memory cost and free it."""
+        """Note that one reader of a process's shadow has finished. After the last one, record the shadow's
+        memory cost and kill it.
+        """
         with self._lock:
             self._users[pid] -= 1
             if self._users[pid]:

@@ -1,4 +1,6 @@
-"""Stream sources that read no living process: files, and pages that were copied during the pause."""
+"""Readers of the data that a take stores from no living process: files, and pages that were copied during the
+pause.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,8 @@ _COPY_BYTES = 1 << 20
 
 
 class StreamSource(Protocol):
-    """What the repository reads a stream from. It matches storage's `PageSource`, which this package may not
-    import.
+    """The interface through which the repository reads one piece of a snapshot, such as a process's pages or
+    a file. It matches storage's `PageSource`, which this package may not import.
     """
 
     def runs(self) -> Runs: ...
@@ -26,9 +28,10 @@ class StreamSource(Protocol):
 
 
 class FileBytes:
-    """A stream source that reads a file from offset 0, and pads the last page with zeros.
+    """Reads a file for a take to store, from offset 0, and pads the last page with zeros.
 
-    It is open from the first read to `finish`: a tree of 150 processes has 2000 images.
+    The file is open only from the first read to `finish`, to save descriptors: a tree of 150 processes has
+    2000 images.
     """
 
     def __init__(self, path: Path) -> None:

@@ -22,11 +22,11 @@ from cw_snapshot.snapshot.memory.shadows.sources import CopiedPages, StreamSourc
 
 
 class TaskMemory:
-    """The memory of one stopped and dumped task.
+    """The memory of one stopped and dumped process, and where a take reads each part of it.
 
     :param folder: criu's images.
-    :param stopped_only: its mappings that no shadow will have, as known before the stop. Comparing the shadow
-        with the images reveals any others.
+    :param stopped_only: its mappings that a fork does not copy, and that must therefore be read in the pause,
+        as known before the stop. Comparing the shadow with the images reveals any others.
     """
 
     def __init__(self, member: TreeProcess, folder: Path, stopped_only: Collection[tuple[int, int]]) -> None:
@@ -43,7 +43,7 @@ class TaskMemory:
 
     @cached_property
     def mappings(self) -> list[Vma]:
-        """All mappings, from criu's image."""
+        """All memory mappings of the process, from criu's image."""
         return images.vmas(self._folder, self.member.ns_pid)
 
     def _forkable(self) -> list[tuple[int, int]]:

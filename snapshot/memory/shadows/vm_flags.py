@@ -28,16 +28,21 @@ _ENTRY = struct.Struct("<iIQQ104s")
 _LONGEST = 103
 
 Flags = Mapping[tuple[int, int], str]
-"""VmFlags by (start, end)."""
+"""The VmFlags text of /proc/PID/smaps for each mapping of a process, by its start and end address."""
 
 _MAP_FLAG = {"gd": 0x100, "nr": 0x4000, "ht": 0x40000}
-"""uapi/asm-generic/mman.h, uapi/asm-generic/mman-common.h; what criu records (criu/proc_parse.c)."""
+"""The mmap flag that criu records for each of these VmFlags of /proc/PID/smaps (criu/proc_parse.c; the values
+are from uapi/asm-generic/mman.h and mman-common.h).
+"""
 _MADVICE = {"dc": 10, "sr": 2, "rr": 1, "dd": 16, "mg": 12, "hg": 14, "nh": 15, "wf": 18}
-"""MADV_ numbers of the flags that criu restores. 4.1 does not record `wf`, but restores all that it finds
-(criu/pie/restorer.c)."""
+"""The MADV_ number for each of the VmFlags of /proc/PID/smaps that criu restores with madvise(2). criu 4.1
+does not record `wf`, but restores all that it finds in an image (criu/pie/restorer.c).
+"""
 _STOPPED_ONLY = {"dc", "wf", "ht"}
 _MUST_AGREE = ("gd", "ht")
-"""The flags that can't be corrected afterwards, because criu dumps such mappings differently."""
+"""The VmFlags (grows down, hugetlb) that must not change between our reading before the pause and the dump.
+criu dumps such mappings differently, so its images can't be corrected afterwards.
+"""
 
 
 class MappingChangedError(CwError):
@@ -52,9 +57,10 @@ class MappingChangedError(CwError):
 
 
 def write_table(path: Path, processes: Mapping[int, Flags]) -> int:
-    """Write the table for criu's library; returns a descriptor of it.
+    """Write the file from which our library in criu takes each mapping's VmFlags, so that criu need not read
+    the slow /proc/PID/smaps in the pause. Returns a descriptor of it.
 
-    :param processes: flags of each process, by its pid in its own namespace.
+    :param processes: VmFlags of each process, by its pid in its own namespace.
     """
     entries = [
         _ENTRY.pack(pid, 0, start, end, text.encode())
@@ -95,7 +101,8 @@ def inspect_mappings(pid: int) -> MappingInfo:
 
 
 def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
-    """Make a process's mm image agree with the flags of its shadow.
+    """Correct the mapping flags in criu's image of a process, which were read before the pause, to the
+    VmFlags that its shadow has.
 
     :param saved: the mappings whose pages were read while the process was stopped.
     :raises MappingChangedError: a difference can't be corrected.
@@ -138,8 +145,8 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
 
 
 def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
-    """Make a process's mm image agree with the flags of the stopped process itself. Quick: it looks only at
-    mappings whose flags criu could not know.
+    """Correct the mapping flags in criu's image of a process, which were read before the pause, to the
+    VmFlags of the stopped process itself. Quick: it looks only at mappings whose flags criu could not know.
 
     :raises MappingChangedError: a difference can't be corrected.
     """

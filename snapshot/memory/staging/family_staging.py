@@ -1,7 +1,8 @@
-"""Restoring the pages that forked processes share (a fork family) by staging and remapping them.
+"""Restoring the pages that processes share after a fork: we write them once into the restoring criu's memory,
+and the processes inherit them and move them into place with mremap(2).
 
-Left to criu, a family's pages are written to a tmpfs, read into the parent, and read again and compared one
-by one in every child. Staged, they are written once. criu still restores what can't be remapped.
+Left to criu, these pages are written to a tmpfs, read into the parent, and read again and compared one by one
+in every child. criu still restores that way the pages that can't be moved.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.snapshot.memory.staging.remap_plan import direct_fork_parents
 
 LEAST_BYTES = 16 << 20
-"""criu restores smaller families in less time than it takes to set up a staging."""
+"""The fewest bytes that forked processes must share for us to restore those pages by mremap(2). criu restores
+fewer from its images in less time than that takes to set up.
+"""
 
 
 def is_worth_staging(stream: str, size: int) -> bool:
@@ -34,28 +37,39 @@ def is_worth_staging(stream: str, size: int) -> bool:
 class _FamilyMember(NamedTuple):
     remapped: Ranges
     left: Ranges
-    """The member's shared pages that criu has to restore itself."""
+    """The pages that this process shares with others after a fork and that we can't move into it with
+    mremap(2), so that criu has to restore them from its images.
+    """
     head: Any
     own: list[Any]
-    """The entries of the member's pagemap image that are not shared pages."""
+    """The entries of this process's pagemap image (criu's list of its pages) other than those for pages that
+    it shares after a fork.
+    """
 
 
 class StagedFamily:
-    """A page sink that stages the shared pages of one fork family. `stream` names the family, whose images
-    are in `folder`.
+    """Receives, during a restore, the pages that a group of processes share after a fork, and writes them
+    into the restoring criu's memory for the processes to inherit. Pages that can't be restored that way go to
+    an image file.
 
-    :param to_file: writes to the family's pages image.
+    :param folder: criu's images.
+    :param stream: the name under which the snapshot stores these pages.
+    :param to_file: writes to the image file of the shared pages.
     """
 
     def __init__(self, folder: Path, stream: str, to_file: Callable[[Sequence[Piece]], None]) -> None:
         self._folder = folder
         self._to_file = to_file
         self._owner = 0
-        """The family's key in the staging. It is negative, so that it is no process's pid."""
+        """The number under which `PageStaging` keeps these shared pages, in place of a pid. It is negative,
+        so that it is no process's pid.
+        """
         self._addresses = Ranges()
         self._members: dict[int, _FamilyMember] = {}
         self.staging: PageStaging | None = None
-        """Where pages are staged. If None, criu restores all of them from the images."""
+        """The object that writes the shared pages into the restoring criu's memory. If None, they all go to
+        an image file, and criu restores them from there.
+        """
         reachable, spans = direct_fork_parents(images.tasks(folder)), []
         for pid, mm in images.memory_maps(folder).items():
             if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
@@ -81,8 +95,9 @@ class StagedFamily:
         self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
-        """Return staging mappings for `vmas`. They get no huge pages: a single shared page would keep one
-        alive beside every member's own pages.
+        """Return the mappings that the restoring criu must create to hold the fork-shared pages of the job's
+        mappings `vmas`. They get no huge pages: one shared 4 KiB page would keep a whole huge page allocated,
+        beside each process's own copies of the rest.
         """
         spans, claimed = [], Ranges()
         for flags in sorted({vma.flags for vma in vmas}):
@@ -92,7 +107,9 @@ class StagedFamily:
         return mappings.layout_for_process(self._owner, spans)
 
     def _index(self, wanted: Ranges) -> _StreamIndex:
-        """Find pages in the stream, which has all of the family's in ascending order."""
+        """Return the offsets of the `wanted` addresses in the stored data, which holds all pages that this
+        group of forked processes shares, in ascending order.
+        """
         if wanted - self._addresses:
             raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lacks pages of a member")
         offsets = self._addresses.bytes_in(np.zeros_like(wanted.starts), wanted.starts)
@@ -110,10 +127,14 @@ class StagedFamily:
         self.staging.write(self._owner, staged)
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Do nothing: staging mappings and new files are zero already."""
+        """Do nothing for a range of zeros: the new mappings in criu and the new image file that receive the
+        pages read as zeros already.
+        """
 
     def share_with_members(self) -> None:
-        """After the last write, give the members their staged pages and take these out of their pagemaps."""
+        """After the last write, assign to each forked process the shared pages that it will inherit from
+        criu's memory. They are removed from its pagemap image, so that criu does not restore them too.
+        """
         if self.staging is None:
             return
         written = Ranges.union([mapping.written.all() for mapping in self.staging_mappings])
@@ -127,14 +148,18 @@ class StagedFamily:
 
 @dataclass(frozen=True, slots=True)
 class _StreamIndex:
-    """Runs of pages: where each starts and ends in a stream, and its address."""
+    """A table that translates offsets in a snapshot's stored page data to memory addresses: for each run of
+    consecutive pages, its start and end offset, and its address.
+    """
 
     starts: list[int]
     ends: list[int]
     addresses: list[int]
 
     def select(self, pieces: Sequence[Piece]) -> Iterator[tuple[int, int, memoryview]]:
-        """Yield (offset, address, bytes) for the parts of `pieces` that lie in the runs."""
+        """Yield (offset, memory address, data) for the parts of `pieces` that this table covers. Each piece
+        is an offset in the stored page data, and the bytes there.
+        """
         for offset, data in pieces:
             for run in range(bisect_right(self.ends, offset), bisect_left(self.starts, offset + len(data))):
                 first = max(offset, self.starts[run])

@@ -1,5 +1,7 @@
-"""Staging mappings: mappings in a restoring criu that each mirror an address range of one process
-of the job.
+"""Laying out staging mappings: anonymous mappings in a restoring criu that each hold the pages of one address
+range of a job's process, until that process is forked and moves them into place with mremap(2).
+@@ snapshot/memory/staging/mappings.py:(_VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE)
+Bits of a mapping's `status` field in criu's images (criu/include/image.h).
 """
 
 from __future__ import annotations
@@ -24,30 +26,39 @@ _VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
 """criu/include/image.h."""
 _STRICT_OVERCOMMIT = 2
 _NEWEST_CRIU = (4, 2)
-"""Remapping relies on criu's internals. Raise this when tests/root/test_adoption.py passes with the next."""
+"""The newest criu version with which we restore pages by mremap(2) instead of copying them, which relies on
+criu's internals. Raise it when tests/root/test_adoption.py passes with the next version.
+"""
 
 
 @dataclass(eq=False, slots=True)
 class StagingMapping:
-    """A mapping in criu that holds staged pages of the process `owner`. Its addresses are given as the job
-    sees them.
+    """An anonymous mapping in the restoring criu that holds pages of the job's process `owner`, until that
+    process is forked and moves them into place with mremap(2). `start` and `end` are addresses in that
+    process, not in criu.
     """
 
     owner: int
     flags: int
     advice: int
-    """MADV_HUGEPAGE, MADV_NOHUGEPAGE or 0. Like `flags`, it is inherited by the mappings that are moved out
-    of this one.
+    """The madvise(2) setting of this mapping in criu: MADV_HUGEPAGE, MADV_NOHUGEPAGE or 0. Like its mmap
+    flags, it stays with the parts that restored processes take over by mremap(2).
     """
     start: int
     end: int
     claimed: list[tuple[int, int]] = field(default_factory=list)
-    """(start, end) of the owner's mappings whose pages go here. The rest is room for them to grow."""
+    """(start, end) of the job's mappings whose pages this mapping in criu holds. The rest of it is room for
+    them to grow before a migration's pause.
+    """
     shift: int = 0
-    """What to add to an address to find its page in criu."""
+    """What to add to an address in the job's process to get the address in the restoring criu at which that
+    page is held.
+    """
     written: RangeAccumulator = field(default_factory=RangeAccumulator)
     lent: dict[int, Ranges] = field(default_factory=dict)
-    """The pages that other processes share with the owner, by their pids."""
+    """By pid, the pages of this mapping that other processes inherit too, because they shared them after a
+    fork with the process whose pages it holds.
+    """
 
 
 def advice_of(vma: Any) -> int:
@@ -59,14 +70,16 @@ def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
 
 
 def remappable(folder: Path, pid: int, mm: Any) -> list[Any]:
-    """Return the entries of an mm image that are plain anonymous memory into which criu puts
-    nothing itself.
+    """Return the mappings of a process's mm image (criu's list of its mappings) that we can restore by
+    mremap(2): private, anonymous, read-write ones into which criu itself puts no pages or guard regions.
     """
     return plain_anonymous(mm, images.pagemap(folder, pid)[1:])
 
 
 def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
-    """Return the :func:`remappable` entries of an mm image, given the pagemap entries that criu restores."""
+    """Return the private, anonymous, read-write mappings of criu's image `mm` that contain no guard region
+    and none of `pages`, the pagemap entries that criu restores itself.
+    """
     found = [
         v
         for v in mm.vmas
@@ -80,8 +93,8 @@ def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
 
 
 def why_unavailable(criu: Criu) -> str:
-    """Return why this machine or criu can't have staging mappings; empty if it can. They take far more
-    address space than memory.
+    """Return why pages can't be restored here by writing them into criu and moving them with mremap(2); empty
+    if they can. That needs a tested criu version, and far more address space than memory.
     """
     if criu.version[:2] > _NEWEST_CRIU:
         return f"remapping is not tested with criu {criu.version_text}"
@@ -94,7 +107,9 @@ def why_unavailable(criu: Criu) -> str:
 
 
 def layout_for_tree(folder: Path) -> list[StagingMapping]:
-    """Return the staging mappings for all processes of a skeleton."""
+    """Return the mappings that a restoring criu must create to hold the anonymous pages of every process in
+    the images in `folder`, until it forks these processes.
+    """
     found = []
     for pid, mm in images.memory_maps(folder).items():
         found += layout_for_process(
@@ -104,8 +119,10 @@ def layout_for_tree(folder: Path) -> list[StagingMapping]:
 
 
 def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[StagingMapping]:
-    """Return staging mappings that cover one process's (start, end, flags, advice). Similar neighbours share
-    one, because they may yet merge.
+    """Return the mappings that a restoring criu must create to hold the pages of the process `owner`.
+
+    :param mappings: that process's mappings, as (start, end, mmap flags, madvise setting). Neighbours with
+        the same flags and setting get one mapping in criu, because the running job may yet merge them.
     """
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4

@@ -21,8 +21,8 @@ class PageBuffer:
         self._blocks: dict[int, memoryview] = {}
 
     def view(self, start: int, end: int) -> memoryview:
-        """Return the bytes from `start` to `end`, or to the next multiple of :data:`BLOCK` if that comes
-        first.
+        """Return a writable view of the buffered memory from address `start` to `end`. It ends earlier at a
+        multiple of :data:`BLOCK`, the unit in which the buffer is allocated.
         """
         number, offset = divmod(start, BLOCK)
         if number not in self._blocks:

@@ -1,8 +1,8 @@
-"""Staging pages that arrive before their processes are restored (docs/internals/remapping.md).
+"""Holding the pages that arrive before criu has restored their processes (docs/internals/remapping.md).
 
 Where a page goes depends on when it arrives:
 
-    until seal()               plain anonymous pages go into criu's staging mappings, to be remapped
+    until seal()               anonymous pages go into criu's memory; its forks mremap(2) them into place
     until attach_processes()   criu forks, so nothing can be written to it
     until fill()               anonymous pages go straight into the restored processes
 
@@ -31,14 +31,18 @@ from cw_snapshot.snapshot.memory.staging.page_buffer import BLOCK, PageBuffer
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapFailedError, RemapStep, RemapTable
 
 _PageTarget = StagingMapping | ProcessSink | None
-"""Where a page is written. None means our own buffer."""
+"""Where a page that arrives during a restore is written: into a mapping in criu, into the restored process,
+or (None) into a buffer in our own memory.
+"""
 
 
 @dataclass(slots=True)
 class _StagedProcess:
     edges: list[int] = field(default_factory=list)
     targets: list[_PageTarget] = field(default_factory=lambda: [None])
-    """Where pages go that lie before, between and after the edges."""
+    """Where arriving pages are written (criu, the restored process, or None for our buffer), for each address
+    range before, between and after the ascending addresses in `edges`.
+    """
     pages: PageBuffer = field(default_factory=PageBuffer)
     kept: RangeAccumulator = field(default_factory=RangeAccumulator)
     remapped: Ranges = field(default_factory=Ranges)
@@ -63,14 +67,18 @@ class _StagedProcess:
 
 
 class PageStaging:
-    """Receives the pages of one tree during its restore. Pids are those of the tree's namespace.
+    """Receives the pages of one tree during its restore, even before its processes exist, and gets them into
+    these processes: by mremap(2) out of criu's memory where possible, else by copying. Pids are those of the
+    tree's namespace.
 
-    :param wanted: the staging mappings that `criu` is to create.
+    :param wanted: the mappings that `criu` is to create in itself to hold the pages.
     """
 
     def __init__(self, wanted: list[StagingMapping], criu: Criu) -> None:
         self.obstacle = mappings.why_unavailable(criu)
-        """Why pages have to be copied instead of remapped; empty if remapping works."""
+        """Why pages have to be copied into the restored processes instead of moved there with mremap(2);
+        empty if they can be moved.
+        """
         self.adopted_bytes = 0
         self.poured_bytes = 0
         self._mappings = [] if self.obstacle else wanted
@@ -88,7 +96,9 @@ class PageStaging:
         self.table.publish()
 
     def attach(self, criu: int) -> None:
-        """Start using the staging mappings that the criu with this pid has created from :attr:`table`."""
+        """Start writing arriving pages into the restoring criu with this pid, which has by now created the
+        mappings that we requested for them in :attr:`table`.
+        """
         self._into = ProcessMemory(criu, writable=True)
         self._files.callback(self._into.close)
         self._from = ProcessMemory(criu)
@@ -106,7 +116,8 @@ class PageStaging:
             )
 
     def write(self, ns_pid: int, pieces: Sequence[Piece]) -> None:
-        """Stage whole pages, at any time before :meth:`fill`. Thread-safe; a later write of a page wins.
+        """Accept whole pages of the process `ns_pid`, as (address, bytes), whether or not criu has restored
+        it yet. Call it at any time before :meth:`fill`. Thread-safe; a later write of a page wins.
 
         :raises RemapFailedError: criu has died, or the restore is over.
         """
@@ -133,7 +144,9 @@ class PageStaging:
             raise RemapFailedError(why="the restore has ended")
 
     def _record_write(self, pid: int, target: _PageTarget, pieces: list[Piece]) -> Callable[[], None]:
-        """Record where the pieces go, and return a function that copies them and needs no lock."""
+        """Record that these pages of a process go to `target` (criu's memory, the restored process or our
+        buffer), and return a function that copies them there and needs no lock.
+        """
         process, ranges = self._processes[pid], Ranges.of([(start, len(data)) for start, data in pieces])
         self._unshare(pid, ranges)
         if target is None:
@@ -171,15 +184,18 @@ class PageStaging:
             yield batch
 
     def _sources(self, pid: int) -> dict[StagingMapping, Ranges]:
-        """Return the current pages of a process that are staged in criu, by staging mapping."""
+        """Return the addresses of a process's pages that are held in the restoring criu's memory, grouped by
+        the mapping in criu that holds them.
+        """
         found = {w: w.lent[pid] for w in self._mappings if pid in w.lent}
         borrowed = Ranges.union(list(found.values()))
         found |= {w: w.written.all() - borrowed for w in self._mappings if w.owner == pid}
         return {mapping: ranges for mapping, ranges in found.items() if ranges}
 
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
-        """Give a process some of its parent's pages, as written so far. Those that are remapped
-        stay shared.
+        """Give the process `ns_pid` the pages at `runs` that have been received so far for `parent`, because
+        the two shared them after a fork. Pages that are restored by mremap(2) stay shared; the others are
+        copied.
         """
         with self._lock:
             self._raise_if_closed()
@@ -195,15 +211,18 @@ class PageStaging:
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
-        """Keep new writers out, and wait for those that are copying."""
+        """For the length of the block, keep other threads from writing pages. First waits for the writes that
+        are under way.
+        """
         with self._lock:
             with self._copied:
                 self._copied.wait_for(lambda: not self._writers)
             yield
 
     def seal(self, folder: Path, layouts: Mapping[int, ProcessLayout]) -> None:
-        """Plan how the processes of the final images remap their pages. Call it right before the restore
-        request.
+        """Stop writing pages into criu's memory, and plan how the processes in the images in `folder` will
+        take them over by mremap(2). Pages that they can't take over are copied to our buffer. Call it right
+        before asking criu to restore.
         """
         with self._exclusive():
             self._sealed = True
@@ -223,9 +242,11 @@ class PageStaging:
             self._mappings = []
 
     def attach_processes(self, sinks: Mapping[int, ProcessSink]) -> None:
-        """Write further pages straight into the restored processes, which criu now holds.
+        """From now on, write arriving anonymous pages straight into the restored processes, which criu has
+        created and keeps stopped.
 
-        :raises RemapFailedError: one lacks its pages.
+        :raises RemapFailedError: a process failed to take over the pages that were held for it in criu's
+            memory.
         """
         self.table.check(complete=True)
         with self._lock:
@@ -236,11 +257,11 @@ class PageStaging:
                 self._processes[pid].route([(start, end, sink) for start, end in anonymous])
 
     def fill(self, runs: Mapping[int, Runs] | None) -> None:
-        """Write the buffered pages into the processes, and zero staged pages that they no longer have. Call
-        it after the last :meth:`write`.
+        """Complete the restored processes' memory: write the pages that wait in our buffer, and zero those
+        that were received but that the job has freed since. Call it after the last :meth:`write`.
 
         :param runs: by pid, the pages that the processes have in the end; all others read as if they had
-            never been staged. None wants every staged page that lies in a private mapping.
+            never been received. None keeps every received page that lies in a private mapping.
         """
         for pid, sink in self._sinks.items():
             process = self._processes[pid]
@@ -257,7 +278,9 @@ class PageStaging:
         self.close()
 
     def close(self) -> None:
-        """Free everything; later writes fail. Idempotent."""
+        """Free the buffered pages and close our descriptors of criu's memory; later writes of pages fail.
+        Idempotent.
+        """
         with self._exclusive():
             self._closed = True
             self._processes.clear()

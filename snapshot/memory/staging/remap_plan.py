@@ -1,5 +1,5 @@
-"""Planning which mappings of the restored processes are moved out of which staging mapping, and marking them
-in criu's images.
+"""Planning how restored processes take over, by mremap(2), the pages that we wrote into criu's memory before
+it forked them, and marking those mappings in criu's images.
 
 docs/internals/remapping.md lists the behaviour of criu that this relies on.
 """
@@ -21,10 +21,14 @@ from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping, advice_
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapStep, RemapTable, huge_page_bytes
 
 StagedPages = Mapping[StagingMapping, Ranges]
-"""The pages that one process has in each staging mapping. Each page is in only one."""
+"""The addresses of one process's pages that are held in the restoring criu, by the mapping in criu that holds
+them. Each page is in only one.
+"""
 
 _SHARED_WEIGHT = 8
-"""Copying a process's own page costs time once; copying a shared one costs memory for good."""
+"""How many of a process's own pages one fork-shared page counts for, when we choose which pages to restore by
+mremap(2) and which to copy. Copying an own page costs time once; copying a shared one costs memory for good.
+"""
 _KERNEL_SPACE = 1 << 63
 
 
@@ -35,10 +39,14 @@ def plan_remap(
     layouts: Mapping[int, ProcessLayout],
     sources: Mapping[int, StagedPages],
 ) -> dict[int, Ranges]:
-    """Publish the remap steps and edit the mm images, which only criu may read afterwards.
+    """Write into `table` the instructions by which our library in criu moves pages from criu's memory into
+    each restored process with mremap(2), and mark those mappings in the mm images. Only criu may read these
+    images afterwards.
 
     :param criu: the pid of the restoring criu.
-    :returns: by pid, the mappings that will have their pages from `sources`, and no others.
+    :param sources: by pid, the pages that are held in criu's memory.
+    :returns: by pid, the address ranges that are restored this way. They will hold exactly the pages of
+        `sources`.
     """
     parents = direct_fork_parents(images.tasks(folder))
     areas = _premap_areas(criu, layouts)
@@ -66,11 +74,11 @@ def plan_remap(
 
 
 def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
-    """Return the parent of each task that criu's own tasks fork directly, parents first. Only these inherit
-    staged pages.
+    """Return the parent of each process that criu restores by forking it straight from that parent, parents
+    first. Only these inherit the pages that we wrote into criu's memory.
 
-    A helper of criu's forks those children of the root that are in another process's session (criu/pstree.c,
-    prepare_pstree_ids).
+    Children of the root that are in another process's session are left out, with their descendants: a
+    temporary process of criu's forks them (criu/pstree.c, prepare_pstree_ids).
     """
     root, *others = tasks
     parents = {root.ns_pid: 0}
@@ -81,8 +89,9 @@ def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
 
 
 def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, tuple[int, int]]:
-    """Return (start, bytes) of a free address range in which each process that fits can premap its memory,
-    far from all mappings.
+    """Return, by pid, (start, bytes) of a free address range far from all mappings, where criu can assemble
+    that process's memory before it moves it to its final addresses (criu's "premap"). Processes that find no
+    room are left out.
     """
     spans = [(v.start, v.end) for vmas, _ in layouts.values() for v in vmas]
     spans += [(m.start, m.end) for m in procfs.mappings(criu)]
@@ -100,8 +109,9 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
 
 
 def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
-    """Pair each of a process's mappings with the staging mapping that saves the most copying, if it fits into
-    one.
+    """For each of a process's mappings `vmas`, choose the mapping in criu's memory from which mremap(2) will
+    take it: of those whose range and flags fit, the one that saves the most copying of pages. Mappings
+    without one are left out.
     """
     starts, ends = bounds(vmas)
     flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
@@ -121,7 +131,12 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
 def _add_fixup_steps(
     table: RemapTable, pid: int, chosen: list[tuple[Any, StagingMapping]], sources: StagedPages, rseq: Ranges
 ) -> Ranges:
-    """Add the steps that give the chosen mappings exactly the process's pages. Returns the mappings."""
+    """Add to `table` the instructions that correct the memory which a process takes over from criu by
+    mremap(2): drop pages that are not its own, copy in those held elsewhere in criu, and zero its rseq areas.
+    Returns the address ranges that it takes over.
+
+    :param chosen: pairs of a mapping of the process and the mapping in criu that it is taken from.
+    """
     done = []
     for mapping, own in sources.items():
         mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is mapping]))
@@ -136,8 +151,10 @@ def _add_fixup_steps(
 
 
 def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, StagingMapping]) -> None:
-    """Edit an mm image so that criu premaps the mappings in `homes`, with mmap calls that our library
-    recognizes.
+    """Edit criu's image of a process's mappings, so that criu creates those in `homes` with mmap calls that
+    our preloaded library recognizes and answers with an mremap(2) of pages that criu already holds.
+
+    :param homes: by a mapping's start address, the mapping in criu that holds its pages.
     """
     entries = []
     for vma in mm.vmas:
@@ -157,11 +174,12 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
 
 
 def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
-    """Return the two image entries that make criu premap a mapping through our library.
+    """Return the two entries that replace a mapping in criu's mm image, so that criu creates it early, at a
+    temporary address (criu's "premap"), with an mmap call that our preloaded library intercepts.
 
-    criu premaps a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
-    vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no entry of the parent
-    (check_cow_vmas), and mmap fails unless our library answers.
+    criu does so for a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
+    vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no mapping of the parent
+    process (check_cow_vmas), and mmap fails unless our library answers.
     """
     entry, flags = type(vma), images.MAP_PRIVATE | images.MAP_GROWSDOWN
     both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}

@@ -1,4 +1,5 @@
-"""The table of steps that criu_cow_c/restore/remap.c carries out inside a restoring criu and its forks.
+"""The table of instructions by which our library in a restoring criu (criu_cow_c/restore/remap.c) creates
+mappings for the job's pages, and moves them into the restored processes with mremap(2).
 
 It is shared memory: rows of six 64-bit numbers, a header and then (kind, pid, from, to, bytes, detail).
 """
@@ -21,7 +22,9 @@ from cw_snapshot.snapshot.memory.ranges import Addresses, Ranges
 _COLUMNS = 6
 _ROW_BYTES = 8 * _COLUMNS
 _MOST_ROWS = 1 << 24
-"""criu maps the table before its size is known. Unused rows cost nothing."""
+"""The most rows that the table of instructions for our library in criu can have. It is fixed, because criu
+maps the table before its size is known. Unused rows cost no memory.
+"""
 
 
 class RemapFailedError(CwError):
@@ -35,25 +38,36 @@ class RemapFailedError(CwError):
 
 
 class RemapStep(IntEnum):
-    """The kinds of steps in the table. Addresses are in criu's address space unless they are called the
-    job's.
+    """The kinds of instruction that our library in a restoring criu carries out to move pages into the
+    restored processes. Each is a table row (kind, pid, from, to, bytes, detail). Addresses are in criu's
+    address space unless they are called the job's.
     """
 
     WINDOW = 1
-    """Create a staging mapping of `bytes`, aligned like the job's `from`, and put its address in `to`.
-    `detail` is flags | advice << 32.
+    """Instructs our library in criu to map `bytes` of anonymous memory for the job's pages, aligned like the
+    job's address `from`, and to report its address in the row's `to` column. `detail` is mmap flags | madvise
+    setting << 32.
     """
     TASK = 2
-    """`pid` is a child of `from` and premaps within `bytes` at `to`. It waits for `detail` events."""
+    """Tells our library in criu that it will restore the process `pid` as a child of the pid `from`, and may
+    assemble its memory in the free range of `bytes` at address `to`. `detail` counts the forks (its own and
+    its children's) and mremap calls after which the process is done.
+    """
     PASS = 3
-    """`pid` inherits the staging mapping at `from`."""
+    """Instructs our library in criu to let the process `pid`, when it is forked, inherit criu's mapping at
+    address `from`, which holds pages for it or its descendants.
+    """
     DROP = 4
     COPY = 5
     ZERO = 6
     PAD = 7
-    """Reserve room to align the next step's mapping, which starts at the job's `from`."""
+    """Instructs our library in criu to reserve address space before the next mapping that it moves, so that
+    this one can have the same offset within a huge page as its address in the job, `from`.
+    """
     MOVE = 8
-    """Move a mapping to where criu premaps it. `detail` is the size of its PAD."""
+    """Instructs our library in criu to mremap(2) the `bytes` at address `from` to where criu assembles the
+    memory of the process `pid`. `detail` is the size of the room reserved before it for alignment.
+    """
 
 
 @cache
@@ -65,7 +79,9 @@ def huge_page_bytes() -> int:
 
 
 class RemapTable:
-    """Writes the table of steps. Our library in criu sees new steps only after :meth:`publish`."""
+    """Writes the table of instructions by which our library in a restoring criu moves pages into the restored
+    processes with mremap(2). The library sees new rows only after :meth:`publish`.
+    """
 
     def __init__(self) -> None:
         self.fd = os.memfd_create("cw-adopt")
@@ -76,14 +92,16 @@ class RemapTable:
         os.close(self.fd)
 
     def add(self, kind: RemapStep, pid: int, source: int, target: int, size: int, detail: int = 0) -> int:
-        """Append a step and return its index."""
+        """Append one instruction for our library in criu to the table, and return its index."""
         self._waiting.append((kind, pid, source, target, size, detail))
         self._tasks += kind is RemapStep.TASK
         self._count += 1
         return self._count - 1
 
     def add_each(self, kind: RemapStep, pid: int, ranges: Ranges, source: int, target: int) -> None:
-        """Add a step for each range; `source` and `target` are added to its start."""
+        """Append one instruction for our library in criu for each address range. Its source address is the
+        range's start plus `source`, and its target address the start plus `target`.
+        """
         if ranges:
             starts = ranges.starts
             columns = np.broadcast_arrays(
@@ -107,12 +125,14 @@ class RemapTable:
         return list(memoryview(os.pread(self.fd, _ROW_BYTES, number * _ROW_BYTES)).cast("q"))
 
     def target(self, index: int) -> int:
-        """Return the `to` column of a step."""
+        """Return the target address in the table's row `index`. For a request to create a mapping, our
+        library in criu has written that mapping's address there; 0 if it failed.
+        """
         return self._row(1 + index)[3]
 
     def check(self, *, complete: bool) -> None:
-        """Raise :class:`RemapFailedError` if a step failed or, with `complete`, if a task has not finished
-        its steps.
+        """Raise :class:`RemapFailedError` if our library in criu reports that one of the table's instructions
+        failed or, with `complete`, if a restored process has not yet carried out all of its own.
         """
         _, _, settled, failed, error, _ = self._row(0)
         if failed:
