@@ -1,6 +1,7 @@
 """The results of takes and restores.
 
-Each JSON document has common fields, and those of one machine or of a cluster (docs/reference/json.md).
+Each result's JSON has fields that are always there, and others that depend on whether the job is on one
+machine or in a cluster (docs/reference/json.md).
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ class TakePlan:
 
     job: str
     nodes: dict[str, TreeReportJson] = field(default_factory=dict)
-    """The single-node `take --plan` document, by node, or by tree if a node has several."""
+    """Each tree's plan, in the JSON form that `take --plan` prints on one machine. The key is the node, with
+    the tree's number if a node has several.
+    """
     local: TreeTakeReport | None = None
     """The tree's detailed report, if the tree is on this machine."""
 
@@ -151,7 +154,9 @@ class RestoreReport:
     phase_durations: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     start_findings: list[dict[str, Any]] = field(default_factory=list)
-    """The findings about the job's new nodes or containers, in the form that its record keeps."""
+    """Findings about what would make later takes fail on the job's new nodes or in its new containers, as
+    JSON for the job's record.
+    """
 
     @property
     def log_begin(self) -> int | None:

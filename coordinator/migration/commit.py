@@ -1,6 +1,6 @@
 """The coordinator's side of a migration's two-phase commit: record it, and see that every node applies it.
 
-The commit itself is one durable write on the deciding node, so that it does not depend on this command:
+The commit itself is one durable write on one chosen destination, so that it does not depend on this command:
 see `PreparedState.commit` in coordinator/node/migration/commit.py. If this command dies, the next one
 finishes the migration (coordinator/cluster/interrupted_migration.py).
 """
@@ -45,23 +45,29 @@ class TwoPhaseCommit:
 
     @property
     def is_open(self) -> bool:
-        """Whether the nodes were asked to prepare, and some may not have finished their part."""
+        """Whether the nodes were asked to prepare the migration's commit, and some may not have finished
+        their part.
+        """
         return self._open is not None
 
     def prepare(self, migration: OpenMigration) -> None:
-        """Record the migration before any node prepares (YIELD), so that a later command can finish it."""
+        """Record the migration before any node prepares its commit (phase YIELD), so that a later command can
+        finish it.
+        """
         self._jobs.save_migration(migration)
         self._open = migration
 
     def record_commit(self) -> None:
-        """Put the destinations into the job's record. If the sources ended first, the job would seem dead."""
+        """Put the destination nodes into the job's record. This must precede the end of the source trees, or
+        the job would seem dead.
+        """
         assert self._open is not None, "prepare comes first"
         self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
 
     def conclude(self, barrier: Barrier, *, committed: bool) -> SettledMigration | None:
         """Close the migration's record. If its phases ended early, first send the outcome to every node.
 
-        :param committed: the deciding node has confirmed the commit.
+        :param committed: the destination that records the outcome has confirmed the commit.
         :returns: how it was settled; None if all phases were done, or no node was asked to prepare.
         :raises MigrationUndecidedError: no node that answers knows the outcome.
         """
@@ -80,7 +86,8 @@ class TwoPhaseCommit:
 
 
 def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
-    """Check that the job's nodes have applied the outcome. Return notes on other nodes that have not.
+    """Check that the job's nodes have carried out the migration's commit or abort. Return notes on other
+    nodes that have not.
 
     :param job: its record after the outcome.
     :raises MigrationUnfinishedError: a node that the job needs may not know the outcome.

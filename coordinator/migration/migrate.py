@@ -115,8 +115,8 @@ def _link_host(node: str, facts: wire.NodeFacts, interface: str | None) -> str:
 
 
 class _Migration:
-    """One attempt at a migration. It gives each participant its role, and passes results from one
-    to another.
+    """One attempt at a migration. It makes each participant a source, a destination or a tree that stays, and
+    passes results from one to another.
     """
 
     def __init__(
@@ -207,7 +207,7 @@ class _Migration:
 
     @property
     def _is_committed(self) -> bool:
-        """Whether the deciding participant has confirmed the commit."""
+        """Whether the destination that records the migration's outcome has confirmed the commit."""
         return self._after[min(self._to)] in self._done.by_phase.get(Phase.WENT, {})
 
     def _of_sources(self, key: PhaseKey[ResultT]) -> dict[int, ResultT]:

@@ -13,14 +13,18 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
 
 _FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
-"""Rough estimates for criu's dump and restore and the phases' round trips; not fitted to measurements."""
+"""The fixed part of a migration's predicted pause, and the part for each process. They are rough estimates
+for criu's dump and restore and the phases' round trips, not fitted to measurements.
+"""
 _Summed = Literal[
     "bytes", "changing_bytes", "ahead_bytes", "changed_bytes", "wire_bytes", "adopted_bytes", "poured_bytes"
 ]
 _Figure = Literal[_Summed, "processes", "link_bytes_per_second", "ahead_pause_seconds"]
 _SUMS: tuple[_Summed, ...] = get_args(_Summed)
 TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
-"""The keys of `TreeFigures` in the report's order. They are literals so that mypy checks their use."""
+"""The names of a migrating tree's measurements (`TreeFigures`), in the report's order. They are literals so
+that mypy checks their use.
+"""
 
 
 class NoSpareError(CwError):
@@ -42,7 +46,9 @@ class MigrationRequest:
     destinations: Sequence[str] = ()
     """One node for each source; empty to choose spares."""
     interface: str | None = None
-    """The sources' interface for the pages; None for the first that is not for management."""
+    """The network interface over which the source nodes send the pages; None for the first that is not for
+    management.
+    """
     force: bool = False
 
     def check(self, job: ClusterJob) -> None:
@@ -89,7 +95,7 @@ class MigrationReport:
     job: str
     operation: str | None = None
     trees: list[dict[str, Any]] = field(default_factory=list)
-    """One entry for each migrating tree."""
+    """The nodes and measurements of each migrating tree."""
     findings: list[Finding] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     pause_seconds: float | None = None
@@ -101,8 +107,8 @@ class MigrationReport:
 
     @property
     def predicted_pause_seconds(self) -> float | None:
-        """The predicted pause of the slowest tree. Trees of one node measure their link at the same time, so
-        each rate is that tree's share.
+        """The predicted pause of the slowest tree. Trees of one node measure their network rate at the same
+        time, so each one's rate already allows for sharing the link.
         """
         each = [
             _FIXED_SECONDS

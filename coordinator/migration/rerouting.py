@@ -30,19 +30,19 @@ _CONNECTING = f"{TcpState.SYN_SENT:d}"
 _RECEIVING = ("established", f"{TcpState.FIN_WAIT1:d}", f"{TcpState.FIN_WAIT2:d}")
 """The socket states in which data may still arrive."""
 _Port = tuple[str, str, int]
-"""Kind, address and port."""
+"""A port at which a migrating tree can be reached: protocol (`tcp` or `udp`), IP address and port number."""
 
 
 @dataclass(frozen=True, slots=True)
 class _RoutingInputs:
-    """The data from which the routes of all trees are computed."""
+    """The data from which a migration's changes to the address translation of all trees are computed."""
 
     sockets: Sockets
     after: ClusterJob
     peers: dict[str, list[Flow]]
     """TCP connections to migrating trees as their other ends see them, by those ends' address."""
     outside: dict[int, list[Flow]]
-    """The TCP connections of each migrating tree that can't be kept."""
+    """The TCP connections of each migrating tree to peers outside the job, which the migration resets."""
 
 
 class Rerouting:
@@ -123,7 +123,8 @@ class Rerouting:
                 yield flow
 
     def refuse_lost(self, sockets: Sockets, ends: Sequence[InTransitEnd]) -> list[str]:
-        """Check the dumped trees' sockets, and the connection ends that their dumps have left out.
+        """Check that the migration loses no TCP connection within the job, from the dumped trees' sockets and
+        the connection ends that criu could not dump (not yet accepted, or closed).
 
         :returns: the connections to the outside, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
@@ -171,8 +172,8 @@ class Rerouting:
         return self._inputs(sockets).after
 
     def _inputs(self, sockets: Sockets) -> _RoutingInputs:
-        """Return the routing inputs. They are computed once and not for each tree, because the job is paused
-        meanwhile.
+        """Return the data from which each tree's address translation is computed. It is gathered once and not
+        for each tree, because the job is paused meanwhile.
         """
         if self._surveyed is None or self._surveyed.sockets != sockets:
             peers: dict[str, list[Flow]] = {}
@@ -230,7 +231,9 @@ class Rerouting:
 
 
 def _listed(redirects: Iterator[Redirect]) -> list[list[Any]]:
-    """Return redirects as JSON. Of two trees that had a port at one address, the first keeps it."""
+    """Return the redirections of migrated ports to their new addresses, as JSON. Of two trees that had the
+    same port at one address, the first keeps it.
+    """
     found: dict[_Port, Redirect] = {}
     for each in redirects:
         found.setdefault(each[:3], each)

@@ -62,12 +62,16 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
-"""Matches the settings that a worker gets from its agent, wherever the agent has read them from."""
+"""Matches the variable names of the settings that an agent passes on to its workers, wherever it has read
+them from: the audit trail's, `strict_start` and `trusted_owners`.
+"""
 _S3 = ("cw_snapshot.storage.backends.s3",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """The caller of the gRPC call that this thread is answering."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
-"""An ordinary user's `stop` or `logs --tail` must not occupy a thread for long."""
+"""Limits for users other than root: the longest wait of `stop` before SIGKILL, and the most bytes that `logs
+--tail` searches. Their calls must not occupy an agent's thread for long.
+"""
 _STATES = {
     JobState.RUNNING: wire.JobFacts.RUNNING,
     JobState.ENDED: wire.JobFacts.ENDED,
@@ -127,7 +131,7 @@ class Agent:
         self.workers = WorkerLauncher([sys.executable, *_WORKER], node, environment)
         self.calls = CallLimiter()
         self._under_way: list[wire.Begin] = []
-        """The Begin messages of running operations."""
+        """The coordinator's first message (`Begin`) of each operation that is running on this node."""
         self._standbys = StandbyRegistry(settings.state_dir)
         self._port: int | None = None
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
@@ -145,10 +149,11 @@ class Agent:
             cache_service.start(self._node, self._settings, address)
 
     def _exempt_agent_port(self) -> None:
-        """Exempt the agents' port from the redirection of restored jobs' old addresses.
+        """Exempt the agents' port from the nftables rules that redirect a restored job's old addresses to its
+        new nodes.
 
         A command on this node must reach the agents of nodes that a job has left, or they could never be
-        spares again. They most likely have our port.
+        spares again. Those agents most likely listen on the same port as this one.
         """
         if self._port:
             old_addresses.exempt_port(self._port)
@@ -170,8 +175,8 @@ class Agent:
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         """Describe this node, and say whether `request.job` runs here.
 
-        That comes from the job's own records, not from the index. If one of them is damaged the call fails,
-        since a wrong "no" could start the job twice.
+        That comes from the job's own records, not from the state directory's index of running jobs. If one of
+        them is damaged the call fails, since a wrong "no" could start the job twice.
         """
         state_dir, job = self._settings.state_dir, request.job
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
@@ -267,8 +272,8 @@ class Agent:
         return wire.Reply(json=json.dumps(answer))
 
     def forget_old_addresses(self) -> None:
-        """Delete the nftables tables of restored jobs that have ended here, because they redirect the whole
-        node's traffic.
+        """Delete the nftables tables that redirect the old addresses of restored jobs that have ended here,
+        because they affect the whole node's traffic.
         """
         for job in old_addresses.jobs_with_tables():
             # A job that is just being restored has a table before it has a record.
@@ -300,8 +305,9 @@ class Agent:
     ) -> Iterator[wire.FromNode]:
         """Hand an operation to its own worker and relay the messages.
 
-        After a no, the call stays open until the coordinator stops sending: if one of its writes meets the
-        end of the call, grpc.aio reports an internal error instead of our status (aio/_call.py, `_write`).
+        After the worker has reported a failure, the call stays open until the coordinator stops sending: if
+        one of its writes meets the end of the call, grpc.aio reports an internal error instead of our status
+        (aio/_call.py, `_write`).
         """
         with ExitStack() as slot:
             yield from self._operate(messages, context, slot)

@@ -48,7 +48,9 @@ _servers: dict[str, CacheServer] = {}
 
 
 def start(node: str, settings: Settings, address: str) -> None:
-    """Serve the cache on the host of the agent's HOST:PORT, and sweep it from now on."""
+    """Let other nodes read this node's cache, at the host of the agent's HOST:PORT, and start a thread that
+    expires old cached snapshots.
+    """
     cache = NodeCache.of(node, settings)
     _servers[node] = CacheServer(cache, address.rpartition(":")[0].strip("[]"))
 
@@ -64,10 +66,10 @@ def start(node: str, settings: Settings, address: str) -> None:
 
 
 def sweep(cache: NodeCache, state_dir: Path, now: float) -> None:
-    """Expire the cache entries of jobs that don't run here.
+    """Expire the cached snapshots of jobs that don't run here.
 
-    That takes hours, because a job that waits for its recovery looks like one that has failed. A pin's
-    modification time says when its job was last seen.
+    They are kept for hours, because a job that waits for its recovery looks like one that has failed. The
+    modification time of a cached snapshot's pin file says when its job was last seen running.
     """
     with cache.locked():
         for entry in cache.entries():
@@ -94,7 +96,9 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
 
 
 def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswer:
-    """Run the question's step."""
+    """Do what a coordinator's question asks of this node's cache: list, store, fetch, pin, flag or remove
+    cached data.
+    """
     if question["step"] == "look":
         return _look(node, settings, question)
     if question["step"] == "put":
@@ -111,7 +115,9 @@ def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswe
 
 
 def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
-    """List the cache's entries, with its size limit and how other nodes can read from it."""
+    """List the takes in this node's cache, with the cache's size limit and the port and key with which other
+    nodes read from it.
+    """
     cache, job = NodeCache.of(node, settings), question["job"]
     with cache.locked():
         entries: list[CacheEntryJson] = [
@@ -123,7 +129,7 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
 
 
 def _put(node: str, settings: Settings, question: CachePut) -> None:
-    """Store one object in a cache entry."""
+    """Store one repository object in this node's cache, in the entry of one take."""
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     with entry.in_use():
         entry.put(question["name"], b64decode(question["data"]))
@@ -142,7 +148,9 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
 
 
 def _pin(node: str, settings: Settings, question: CachePinning) -> None:
-    """Pin a cache entry against eviction, provided that it has all the named objects."""
+    """Protect one take in this node's cache from eviction, provided that all the named repository objects are
+    there.
+    """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     with entry.in_use():
         if missing := set(question["names"]) - entry.objects().keys():

@@ -10,7 +10,9 @@ from cw_snapshot.errors import SystemFailedError
 
 
 def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswer:
-    """Run the question's `step` in :mod:`cache_service`. The answer is empty if the cache is off."""
+    """Pass a coordinator's question about this node's cache to :mod:`cache_service`. The answer is empty if
+    the cache is off.
+    """
     if not settings.cache_size:
         return {}
     from cw_snapshot.coordinator.node import cache_service

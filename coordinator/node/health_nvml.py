@@ -1,7 +1,8 @@
 """Reads the GPUs' health from NVML, in a process of its own: a sick driver hangs or crashes its callers.
 
-Each line on stdin gives the seconds to stay for further requests, and gets a line of JSON. The process must
-stay to hear of Xids, but not for ever: a GPU can't be reset while it has clients.
+Each line on stdin requests a reading, which is printed as a line of JSON, and says how many seconds to wait
+for the next request. The process must keep running to receive Xid errors, but not for ever: a GPU can't be
+reset while it has clients.
 
 Numbers and layouts are those of nvml.h, checked against NVIDIA's nvidia-ml-py 13.620.
 """
@@ -24,7 +25,9 @@ _XID_EVENT = 8
 _SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
 """NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT and NVML_FI_DEV_GET_GPU_RECOVERY_ACTION."""
 _MOST_EVENTS = 1000
-"""The maximum number of events in one answer. A broken GPU can raise them without end."""
+"""The maximum number of NVML events, such as Xid errors, in one reading. A broken GPU can raise them without
+end.
+"""
 
 
 class _Field(ctypes.Structure):
@@ -132,8 +135,8 @@ class _Nvml:
         return int(field.value) if known else None
 
     def _versioned(self, index: int, name: str, *given: int) -> int | None:
-        """Call a function that takes version 1 of a structure of ints (NVML_STRUCT_VERSION, `given`, result),
-        and return the result.
+        """Call an NVML function whose argument is a versioned structure of ints: NVML_STRUCT_VERSION for
+        version 1, the inputs `given`, and one output. Return that output.
         """
         words = (c_int * (len(given) + 2))(0, *given)
         words[0] = ctypes.sizeof(words) | 1 << 24

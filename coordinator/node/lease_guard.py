@@ -65,8 +65,8 @@ class _LeaseRenewer:
             threading.Thread(target=self._resolve, args=(witness,), daemon=True).start()
 
     def _resolve(self, witness: str) -> None:
-        """Keep resolving one witness's name. Each has its own thread, because the name of a dead node may
-        take long, or come back at another address.
+        """Keep resolving one witness's host name. Each witness has its own thread, because the name of a dead
+        node may be slow to resolve, or come back at another address.
         """
         host, _, port = self._lease.witnesses[witness].rpartition(":")
         while True:
@@ -80,8 +80,8 @@ class _LeaseRenewer:
             time.sleep(_RESOLVE_SECONDS)
 
     def step(self, interval: float, wake: int) -> float:
-        """Send renewal requests if they are due, and wait for a grant or until `wake` is readable. Return the
-        lease's deadline.
+        """Ask the witnesses to renew the lease if that is due, and wait for one to grant it or until the
+        descriptor `wake` is readable. Return the lease's deadline.
         """
         lease, links = self._lease, dict(self._links)
         if now() >= self._due:
@@ -122,7 +122,9 @@ def _has_ended(init: int) -> bool:
 
 
 def _reply(text: str) -> None:
-    """Write our only message to the caller, which may have died, and then close stdout and stderr."""
+    """Write the lease guard's only message to the process that started it, which may have died, and then
+    close stdout and stderr.
+    """
     with suppress(OSError):
         os.write(1, text.encode())
     null = os.open(os.devnull, os.O_WRONLY)

@@ -48,7 +48,8 @@ class ContainerLeaseError(CwError):
 
 
 class LeaseGuardProcess:
-    """Starts a lease guard. The tree comes to no harm if that fails.
+    """Starts a lease guard, the process that ends a tree when its lease runs out. The tree comes to no harm
+    if the start fails.
 
     :param init: the pid of the tree's cw-init.
     """
@@ -105,7 +106,9 @@ def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
 
 
 def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
-    """Answer the topic `guard`: start a lease guard for a running tree, unless it has one."""
+    """Answer the coordinator's question `guard`: start a lease guard for a running tree, unless it
+    has one.
+    """
     lease, tree = question["lease"], question["tree"]
     job, store = lease["job"], tree_store(settings.state_dir, tree)
     with job_lock(store.lock_path(job), job):  # a migration under way would leave the guard behind

@@ -30,8 +30,8 @@ _FORGET_SECONDS = 7 * 86400
 class _WitnessedJob:
     book: LeaseState
     since: float
-    """When we loaded the job's state or first heard of the job. Before a restart, we may have renewed any
-    guard just then.
+    """When this witness loaded the job's lease state, or first heard of the job. It counts as each guard's
+    last renewal until there is a newer one, because we may have renewed any just before the agent restarted.
     """
     admitted: dict[int, float] = field(default_factory=dict)
     granted: dict[str, float] = field(default_factory=dict)
@@ -104,7 +104,7 @@ class LeaseWitness:
         return self._folder / f"{name}.json"
 
     def _find(self, name: str) -> _WitnessedJob:
-        """Return a job's state, from its file if it is not loaded yet.
+        """Return this witness's state of a job's leases, from its file if it is not loaded yet.
 
         :raises StateDamagedError: the file can't be read. A witness that has forgotten its grants must not
             answer.
@@ -156,5 +156,7 @@ def witness_of(node: str, state_dir: Path) -> LeaseWitness:
 
 
 def answer(node: str, settings: Settings, question: LeaseQuestion) -> LeaseAnswer:
-    """Answer the topic `lease`."""
+    """Answer the coordinator's question `lease`: apply its change, if any, to this witness's state of a job's
+    leases, and return that state.
+    """
     return witness_of(node, settings.state_dir).answer(question)

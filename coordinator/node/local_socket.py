@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 _UCRED = struct.Struct("iII")
 _SO_PEERGROUPS = 59
 _SO_PEERPIDFD = 77
-"""This socket option exists since Linux 6.5."""
+"""The socket option that returns a pidfd for the process at the other end of a unix socket; since
+Linux 6.5.
+"""
 _SIOCGSKNS = 0x894C
 _PR_SET_PDEATHSIG = 1
 
@@ -161,7 +163,7 @@ def serve(
     """Listen on a SOCK_SEQPACKET socket until this process ends. Returns once it listens.
 
     :param module: runs for each connection, as with `python -I -m MODULE FD`.
-    :param death: what those processes get when this one ends.
+    :param death: the signal that those processes get when this one ends.
     :raises SocketError, UntrustedPathError: it can't listen there.
     """
     try:

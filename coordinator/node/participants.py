@@ -1,4 +1,6 @@
-"""Choose the participant that carries out a node request."""
+"""Choose the participant class for what the coordinator asks of this node: a take, a restore, or a part in a
+migration.
+"""
 
 from __future__ import annotations
 

@@ -23,7 +23,9 @@ _THREADS = 1 << 16
 coordinator/shares/calls.py limits the calls.
 """
 _WARM_AFTER = timedelta(seconds=5)
-"""The delay before the spawner starts. A lab starts many agents together, and may never use some."""
+"""How long a new agent waits before it starts the process that forks its workers. A lab starts many agents
+together, and may never use some.
+"""
 
 
 class PortTakenError(CwError):

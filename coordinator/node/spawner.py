@@ -29,15 +29,19 @@ from datetime import timedelta
 from pathlib import Path
 
 SPAWNER = "spawner"
-"""The first argument that turns the worker's program into a spawner."""
+"""The first argument that turns the worker's program into the spawner, the process that forks an agent's
+workers.
+"""
 COMM = "cw-spawner"
-"""The spawner's name in `ps`."""
+"""The name in `ps` of the spawner, the process that forks an agent's workers."""
 _OWN_COMM = Path("/proc/self/comm")
 _MESSAGE_BYTES = 4096
 
 
 class ForkedWorker:
-    """A worker that is the spawner's child."""
+    """The agent's handle on a worker that is not its own child, but was forked by its helper process, the
+    spawner.
+    """
 
     def __init__(self, pid: int, ticket: socket.socket) -> None:
         self.pid = pid
@@ -70,7 +74,9 @@ class WorkerLauncher:
         self._requests: socket.socket | None = None
 
     def warm(self, after: timedelta) -> None:
-        """Start the spawner after this delay, unless a worker is needed sooner."""
+        """Start the spawner, the process that forks workers, after this delay, unless a worker is needed
+        sooner.
+        """
 
         def start() -> None:
             with self._lock, suppress(OSError):  # the first operation tries again, and reports
@@ -85,7 +91,8 @@ class WorkerLauncher:
     ) -> ForkedWorker | subprocess.Popen[bytes]:
         """Start a worker with a copy of `connection`.
 
-        :param needs: modules that it will import. The spawner keeps them for later workers.
+        :param needs: modules that it will import. The process that forks workers keeps them loaded for later
+            ones.
         :raises OSError: no process can be started.
         """
         request = " ".join(["fork", *needs]).encode()
@@ -98,7 +105,9 @@ class WorkerLauncher:
         return self._run(connection, str(connection.fileno()), self._node)
 
     def close(self) -> None:
-        """Let the spawner exit, as it does when this process ends. Workers run on."""
+        """Let the spawner, the process that forks workers, exit, as it does when this process ends. Workers
+        run on.
+        """
         with self._lock:
             if self._requests is not None:
                 self._requests.close()
@@ -161,7 +170,8 @@ class _LoadedModules:
 
 
 def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], modules: Iterable[str]) -> int:
-    """Be the spawner until the agent is gone or the installation changes.
+    """Run as the spawner: fork a worker whenever the agent asks, until the agent is gone or cw-snapshot is
+    upgraded.
 
     Returns an exit status, in the spawner and in each worker.
 
@@ -189,8 +199,8 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
 
 
 def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int, int] | None:
-    """Fork a worker for each request. In a worker, return its connection and ticket; in the spawner, return
-    None when it should exit.
+    """Fork a worker for each request of the agent. In a worker, return its two sockets: one for messages, one
+    for its pid and exit status. In the parent, return None when it should exit.
     """
     workers: dict[int, tuple[int, int]] = {}  # pid and ticket, by pidfd
     events = select.poll()

@@ -1,5 +1,5 @@
-"""Route the questions of the agent's `Ask` call to their handlers. A handler's module is loaded at its first
-question.
+"""Route the coordinator's questions, which arrive by the agent's gRPC method `Ask`, to the handler of their
+topic. A handler's module is loaded at its first question.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 FOR_USERS = (topics.CACHE, topics.REMOVE, topics.SOCKETS)
-"""The topics that may be asked on behalf of ordinary users. As with the store, the command checks whose job
-it asks about; `remove` checks again.
+"""The kinds of question that an agent answers on behalf of users other than root. The asking command checks
+that the job is the user's, as it does for the store; for `remove` the agent checks again.
 """
 
 
@@ -29,7 +29,7 @@ class UnknownTopicError(CwError):
 
 
 def answer(topic: str, node: str, settings: Settings, question: JsonObject) -> JsonObject:
-    """Answer a question that has arrived from the wire."""
+    """Answer a coordinator's question to this agent, with the handler of its topic."""
     return _handler(topic)(node, settings, question)
 
 

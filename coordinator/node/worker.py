@@ -74,15 +74,17 @@ _PARTICIPANT_MODULES = tuple(
         "migration.staying",
     )
 )
-"""The modules that `participant_for` imports on demand, and that the spawner imports in advance."""
+"""The modules that implement a node's side of each operation. A worker imports only the one it needs; the
+process that forks the workers imports all in advance.
+"""
 
 Incoming = PhaseCommand | wire.Finish | None
 """What the worker's main thread receives. None means that the agent is gone."""
 
 
 class OperationWorker:
-    """Carries messages between the agent and the barrier's state machine, and runs the phases that it asks
-    for.
+    """The worker's main loop: it runs the phases that the coordinator commands through the agent, and sends
+    back whether each succeeded. `BarrierParticipant` decides which commands to obey.
     """
 
     def __init__(self, frames: FramedSocket, barrier: BarrierParticipant) -> None:
@@ -121,7 +123,8 @@ class OperationWorker:
             return  # the reader of this socket learns it too
 
     def exchange(self, question: QuiesceReport) -> QuiesceReply:
-        """Send this participant's report for a round, and wait for the coordinator's reply.
+        """Send this participant's report in one round of the search for a quiesce point, and wait for the
+        coordinator's reply.
 
         :raises NodeGaveUpError: the phase was abandoned.
         """
@@ -132,7 +135,9 @@ class OperationWorker:
         return reply
 
     def listen(self, participant: Participant) -> None:
-        """Dispatch incoming messages. Runs in its own thread, because claims are answered during a phase."""
+        """Dispatch the coordinator's messages. Runs in its own thread, because the answers to which node
+        stores a chunk arrive while a phase is running.
+        """
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
             if kind == "claims":
@@ -186,7 +191,9 @@ class OperationWorker:
                 return
 
     def refuse(self, phase: Phase, error: BaseException) -> None:
-        """Vote no, for an operation that can't even begin, or for an error outside any phase."""
+        """Report a failure to the coordinator, for an operation that can't even begin, or for an error
+        outside any phase.
+        """
         self._error = error
         self._vote(Vote(self._barrier.epoch, self._barrier.node, phase, False), {})
 
@@ -256,7 +263,9 @@ class NodeGaveUpError(CwError):
 def participant_of(
     begin: wire.Begin, worker: OperationWorker, settings: Settings, op: Operation
 ) -> Participant:
-    """Return the participant for the request in `begin`, with its repository and cache."""
+    """Return the participant that carries out `begin`, the coordinator's first message of an operation, with
+    access to the repository and this node's cache.
+    """
     keys = [MasterKey(begin.repository_key)] if begin.repository_key else []
     context = OperationContext(
         settings_for(begin, settings),
@@ -308,7 +317,9 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Entry point. Exits with 0 even if the operation failed, because the vote carries the error."""
+    """The worker's entry point. Exits with 0 even if the operation failed, because the error has been sent to
+    the coordinator.
+    """
     if arguments[0] == spawner.SPAWNER:
         ignore_signals()
         return spawner.serve(arguments, main, _PARTICIPANT_MODULES)

@@ -36,7 +36,9 @@ PhaseInput = ShadowInput | FetchInput | PreCopyInput | RebuildInput
 
 
 class AgentTransport(Transport):
-    """The streams of one operation, by participant name. Chunk claims are answered as they arrive."""
+    """The coordinator's gRPC streams to the participants of one operation, by participant name. Their
+    questions about who stores a chunk are answered as they arrive.
+    """
 
     def __init__(
         self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
@@ -50,7 +52,9 @@ class AgentTransport(Transport):
         wait_for(self._start(clients, begins))
 
     def attach_inputs(self, inputs: Mapping[str, PhaseInput]) -> None:
-        """Send these participants their inputs along with the next phase."""
+        """Keep a JSON message for each of these participants, to be sent along with the command for the next
+        phase.
+        """
         self._inputs = inputs
 
     def send_phase(self, phase: Phase) -> None:

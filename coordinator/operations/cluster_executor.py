@@ -74,7 +74,7 @@ _TCP_OUTSIDE = "tcp-outside"
 
 
 class ClusterExecutor(Executor):
-    """The executor for jobs on nodes with agents.
+    """Runs takes and restores of jobs on the nodes of a cluster, through their agents.
 
     :raises NoClusterError: on first use, if there is no `cluster` and the settings name none.
     """
@@ -110,7 +110,9 @@ class ClusterExecutor(Executor):
         return self.store.cluster.lock(job)
 
     def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
-        """Connect to these nodes, once in each session, and return their descriptions."""
+        """Connect to these nodes' agents, once in each operation, and return what each says about
+        its node.
+        """
         if not self._clients:
             self._clients = self._held.enter_context(self.cluster.connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
@@ -129,7 +131,7 @@ class ClusterExecutor(Executor):
 
     @property
     def interfaces(self) -> dict[str, dict[str, list[str]]]:
-        """Addresses of every node by interface, without those for management."""
+        """The addresses of every node by interface, without the management interfaces (those named mgmt*)."""
         return self._addresses(management=False)
 
     def _addresses(self, *, management: bool) -> dict[str, dict[str, list[str]]]:
@@ -161,7 +163,9 @@ class ClusterExecutor(Executor):
         *,
         gpu: bool = False,
     ) -> AgentTransport:
-        """Open the transport like :meth:`open_transport`, with a given name for each participant."""
+        """Send each node its request and return the connections to them, like :meth:`open_transport`, but
+        with a given name for each participant.
+        """
         job, broker = node_requests[0].job, broker or LocalBroker(ChunkIndex(()))
         self.connect(job, nodes)
         newest = max(facts.newest_epoch for facts in self._facts.values())
@@ -401,8 +405,8 @@ def without_inner_connections(
     """Drop findings about connections with both ends in the job, which look external to a single node.
 
     :param findings: by tree.
-    :param former: addresses of earlier allocations, and where they lead. A socket that dialled one still
-        shows it.
+    :param former: maps the addresses that the job had before earlier restores to its present ones. A socket
+        that dialled one still shows it.
     """
 
     def now(endpoint: str) -> str:
@@ -410,7 +414,9 @@ def without_inner_connections(
         return f"{former.get(host, host)}:{port}"
 
     def ends(finding: FindingJson) -> tuple[str, str]:
-        """Parse the evidence, which ends with `LOCAL -> REMOTE` (snapshot/network/socket_peers.py)."""
+        """Return both ends of the connection that a finding is about. Its evidence text ends with `LOCAL ->
+        REMOTE` (snapshot/network/socket_peers.py).
+        """
         words = finding["evidence"].split()
         return words[-3], now(words[-1])
 

@@ -1,4 +1,5 @@
-"""Check, across all trees, the TCP connection ends that their dumps have left out (docs/internals/tcp.md).
+"""Check, across all trees, the TCP connection ends that criu could not dump, since no descriptor holds them:
+those not yet accepted, and closed ones with undelivered data (docs/internals/tcp.md).
 
 A single tree can't tell whether the other end belongs to another tree of the job or to an outsider.
 """
@@ -23,7 +24,8 @@ class LateOutsideConnectionError(CwError):
 
 
 def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:
-    """Return the connection ends that the dumps have left out. Older agents report none.
+    """Return the TCP connection ends that criu could not dump, since no descriptor holds them (not yet
+    accepted, or closed). Older agents report none.
 
     :param dumps: the participants' results of SKELETON.
     """
@@ -31,7 +33,9 @@ def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:
 
 
 def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, ShadowInput]:
-    """Return, for each participant, the left-out ends whose other end it may hold."""
+    """Return, for each participant, the TCP connection ends that criu could not dump (not yet accepted, or
+    closed), and whose other end it may hold.
+    """
     to: dict[str, list[InTransitEnd]] = {}
     for one in reported_ends(dumps.values()):
         to.setdefault(one.remote, []).append(one)

@@ -86,8 +86,8 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
 def old_tree(
     node: str, interfaces: Interfaces, metadata: Mapping[str, Any], management: Interfaces | None = None
 ) -> OldTree:
-    """Describe a taken tree for placement, with its container's addresses if that had its own network, or
-    else with its node's.
+    """Return a taken tree's node, sockets and addresses, from which a restore works out its new addresses.
+    They are its container's if that had its own network, or else its node's.
     """
     container = metadata.get("container", {})
     if container.get("own_network"):
@@ -104,7 +104,9 @@ def place_into(
     *,
     management: Mapping[str, Interfaces] | None = None,
 ) -> Placement:
-    """Map a job's addresses like :func:`place`, but count a container with a network of its own as a node."""
+    """Map a job's old addresses to its new ones for a restore into containers. It works like :func:`place`,
+    but counts a container with a network of its own as a node.
+    """
     hosts, known = list(nodes), dict(interfaces)
     for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:

@@ -69,13 +69,19 @@ class RestorePlacement:
     gpu: bool = False
     """The job uses GPUs, so participants may have to wait longer for each other."""
     confirm: Callable[[], None] = lambda: None
-    """Called before any file changes; raises if the job turns out to run elsewhere."""
+    """A last check, called before the restore changes any file; raises if the job turns out to run
+    elsewhere.
+    """
     outside: Sequence[Sequence[tuple[int, int]]] = ()
-    """On nodes: the ports of each tree's connections that lead out of the job."""
+    """In a cluster: for each tree, the local and remote port of each TCP connection to a peer outside the
+    job.
+    """
 
 
 class Executor(ABC):
-    """Runs takes and restores in one place, one at a time, each within a :meth:`session`."""
+    """Runs takes and restores either on this machine or on a cluster's nodes, one at a time, each within a
+    :meth:`session`.
+    """
 
     in_cluster: bool
     nodes: list[str]
@@ -121,8 +127,8 @@ class Executor(ABC):
         return ROOT
 
     def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
-        """Unless the user has set `max_pause`, raise this session's pause limit for the tree with the most
-        sockets, which all others wait for.
+        """Unless the user has set `max_pause`, lengthen this operation's pause limit to suit the tree with
+        the most sockets. They take time to dump, and all other trees wait for it.
 
         :param nodes: the node of each tree.
         :param root: the pid of a job that has no record.
@@ -178,7 +184,9 @@ class Executor(ABC):
 
     @abstractmethod
     def check_take(self, request: TakeRequest) -> dict[str, int]:
-        """Raise if the request can't be served here. Returns details for the operation's record."""
+        """Raise if the requested take can't be done where the job runs. Returns details for the operation's
+        record.
+        """
 
     @abstractmethod
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
@@ -189,13 +197,14 @@ class Executor(ABC):
         """Return the seconds until a snapshot would be durable, if known. Installs no signal handlers."""
 
     def replication(self, repository: Repository) -> Replication | None:
-        """Return what replicates this session's take between the nodes' caches; None if no node has
+        """Return the object that copies this take's cached data to a second node's cache; None if no node has
         a cache.
         """
         return None
 
     def check_connections(self, dumps: Mapping[str, DumpedConnections], *, force: bool) -> list[str]:
-        """Check, before SHADOW, the connection ends that the participants' dumps have left out.
+        """Check, before the shadows are made, the TCP connection ends that criu could not dump, since no
+        descriptor holds them (not yet accepted, or closed).
 
         :returns: the connections that are dropped because of `force`.
         :raises ConnectionInTransitError: the snapshot may lack what a process of the job has sent.
@@ -215,7 +224,9 @@ class Executor(ABC):
         return set()
 
     def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:  # noqa: B027
-        """Send participants their inputs along with the next phase. A lone participant needs none."""
+        """Send participants, along with the next phase, the TCP connection ends that criu could not dump and
+        whose other end they may hold. A lone participant needs none.
+        """
 
     def supports_nccl(self, job: str) -> bool:
         """Return whether all nodes can destroy and recreate NCCL communicators. If not, they refuse jobs that
@@ -233,7 +244,9 @@ class Executor(ABC):
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]
     ) -> dict[str, list[FindingJson]]:
-        """Return each participant's findings, without those that hold only for a tree seen alone."""
+        """Return each participant's findings, without those that are wrong for the job as a whole, such as an
+        "outside" connection that leads to another of its trees.
+        """
         return findings
 
     @abstractmethod
@@ -261,13 +274,17 @@ class Executor(ABC):
 
     @abstractmethod
     def check_restore(self, commit: Commit) -> None:
-        """Raise if this kind of executor can't restore the snapshot."""
+        """Raise if the snapshot can't be restored in this executor's kind of place: this machine, or a
+        cluster's nodes.
+        """
 
     @abstractmethod
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> AbstractContextManager[RestorePlacement]:
-        """Place the trees and reserve the job's next incarnation. An error within the context undoes that."""
+        """Choose each tree's node and addresses, and reserve the job's next incarnation. An error within the
+        `with` block undoes that.
+        """
 
     @abstractmethod
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:

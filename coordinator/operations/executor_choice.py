@@ -1,4 +1,4 @@
-"""Choose the executor of a take or a restore: this machine, or nodes of the cluster."""
+"""Choose whether a take or a restore runs in this process, or through the agents on nodes of the cluster."""
 
 from __future__ import annotations
 

@@ -51,8 +51,8 @@ class MigrationAbortedError(CwError):
 
 
 def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
-    """Raise if a node has lost part of the job, which can happen after the pause even though the snapshot is
-    durable.
+    """Raise if a node reports that a take has killed or harmed the job's processes, which can happen after
+    the pause even though the snapshot is durable.
     """
     if (harm := _harm(done)) is not None:
         harm.evidence.append(f"the snapshot {snapshot} is durable")
@@ -60,7 +60,7 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
 
 
 def _harm(done: OperationResult) -> CwError | None:
-    """Return one error that combines the nodes' reports of lost parts of the job, or None."""
+    """Return one error that combines the nodes' reports of killed or harmed processes of the job, or None."""
     harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     for other in harm[1:]:
         harm[0].evidence += [other.message, *other.evidence]
@@ -115,8 +115,8 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
 
 
 def migration_error(done: OperationResult) -> Exception:
-    """Return the error for an aborted migration: harm or a refusal unchanged, and any other error as the
-    cause of the abort.
+    """Return the error for an aborted migration. A refusal, or an error that says the job was harmed, is
+    returned unchanged; any other is wrapped as the cause of the abort.
     """
     if (harm := _harm(done)) is not None:
         return harm

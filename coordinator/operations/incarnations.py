@@ -78,7 +78,7 @@ def provisional_record(
 ) -> Iterator[None]:
     """Save the new record, and roll it back if the restore fails and leaves no tree.
 
-    :param known: the record before.
+    :param known: the job's record before this restore.
     :param due: this is a recovery or a restart, which a later `recover` must finish.
     """
     jobs.save(record)
@@ -95,7 +95,7 @@ def provisional_record(
 
 
 def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None) -> timedelta:
-    """Return the term of the restored job's lease; zero for none."""
+    """Return how long the restored job's lease lasts without a renewal; zero for no lease."""
     if request.into and request.lease:
         raise ContainerLeaseError(job=commit.job)
     if request.into or request.lease is not None:
@@ -108,8 +108,8 @@ def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None
 
 
 def _has_migrated(known: ClusterJob, commit: Commit) -> bool:
-    """Return whether the snapshot's incarnation has left some of its nodes since. Those may be
-    switched off.
+    """Return whether the job has migrated away from some of the snapshot's nodes since the take, in the same
+    incarnation. Those nodes may be switched off.
     """
     taken = summary_of(commit).get("cluster_job") or {}
     started: str | None = taken.get("started")

@@ -64,7 +64,8 @@ def is_of_cluster(commit: Commit) -> bool:
 class LocalTransport(Transport):
     """The transport to a participant in this process, where each phase is a function call.
 
-    No message is lost or late here, so there is no epoch and no deadline. The tree's guard covers our death.
+    No message is lost or late here, so operations need no number (epoch) and no deadline. If this process
+    dies, the tree's guard cleans up.
     """
 
     epoch = 0
@@ -110,7 +111,9 @@ class LocalTransport(Transport):
 
 
 class LocalExecutor(Executor):
-    """The executor for a job with one tree on this machine. It needs no agent, and does not import gRPC."""
+    """Runs takes and restores of a job with one tree on this machine. It needs no agent, and does not import
+    gRPC.
+    """
 
     in_cluster = False
 

@@ -28,7 +28,9 @@ from cw_snapshot.errors import CwError
 OnProgress = Callable[[str, int, int], None]
 """Receives a participant's name, its bytes done, and its total bytes."""
 RoundHandler = Callable[[Mapping[str, QuiesceReport], float], Mapping[str, QuiesceReply]]
-"""Computes all participants' replies in a round, from their reports and the time."""
+"""Computes the coordinator's replies to all participants in one round of the search for a quiesce point, from
+their reports and the time.
+"""
 
 
 @dataclass(slots=True)
@@ -59,7 +61,9 @@ class OperationResult:
 
 
 class PhaseDriver:
-    """Sends the barrier's phases to the nodes and passes their votes back."""
+    """Tells all nodes to run each phase of an operation, and passes their answers to the `Barrier`, which
+    decides what comes next.
+    """
 
     def __init__(
         self,
@@ -88,8 +92,8 @@ class PhaseDriver:
         """Run all phases, conclude the operation, and wait for the participants to finish. Failures are in
         the result.
 
-        :param conclude: called after the last yes. It returns whether the snapshot is durable, which the
-            participants are told.
+        :param conclude: called once the last phase has succeeded everywhere. It returns whether the snapshot
+            is durable, which the participants are told.
         :param settling: how long to wait for the participants.
         """
         try:
@@ -108,7 +112,7 @@ class PhaseDriver:
         return self.result
 
     def run(self, before: Callable[[Phase], None] = lambda _: None) -> OperationResult:
-        """Run until every node has voted yes in every phase, or the operation ends early.
+        """Run until every phase has succeeded on every node, or the operation ends early.
 
         A signal (:mod:`signals`) can end it too.
 
@@ -149,7 +153,7 @@ class PhaseDriver:
             phase = following
 
     def _await(self, phase: Phase) -> Phase | None:
-        """Collect the votes of one phase. Returns the phase to send next."""
+        """Collect the participants' answers to one phase. Returns the phase to send next."""
         limit = self._limits[phase]
         deadline = time.monotonic() + limit.total_seconds()
         while True:

@@ -38,8 +38,8 @@ class OldTree:
     sockets: Sequence[Mapping[str, str]]
     """Its sockets, as the snapshot's metadata lists them."""
     management: Interfaces = field(default_factory=dict)
-    """The node's management interfaces. The job is not meant to use them, but its connections to the outside
-    may take the default route there.
+    """The addresses of the old node's management interfaces (those named mgmt*). The job is not meant to use
+    them, but its connections to the outside may take the default route there.
     """
 
     def hosts(self, end: str) -> set[str]:
@@ -64,8 +64,8 @@ class Placement:
 
     trees: list[PlacedTree]
     peers: dict[str, str]
-    """Maps every old address, including those of earlier allocations, to the new address of the
-    lowest-numbered tree that had it.
+    """Maps every old address of the job, including those from before earlier restores, to the new address of
+    the lowest-numbered tree that had it.
     """
     endpoints: dict[str, str] = field(default_factory=dict)
     """Maps ADDRESS:PORT to the new address, for trees that shared an address and are now apart."""
@@ -74,11 +74,15 @@ class Placement:
     has now are left out, since they mean that node.
     """
     redirects: list[list[Any]] = field(default_factory=list)
-    """Ports that earlier migrations took elsewhere: kind, address, port, and where new connections go."""
+    """The job's ports that earlier migrations moved to another node: protocol, old address, port, and the
+    address to which new connections go.
+    """
 
     @property
     def redirect_table(self) -> dict[str, str]:
-        """`former` and `redirects` as one table, in the form that a node installs."""
+        """All redirections as one table for a node to install: from an old address of the job, or from
+        `PROTOCOL ADDRESS PORT` for a migrated port, to the new address.
+        """
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
     def after_migrations(self, job: ClusterJobJson) -> Placement:
@@ -126,11 +130,11 @@ def place(
 
     :param nodes: one for each tree.
     :param interfaces: of each new node.
-    :param former: `Placement.former` of the job's previous restore. The job still knows addresses of earlier
-        allocations, for example from MASTER_ADDR.
-    :param management: of each new node, as in `OldTree`.
-    :raises PlacementError: an address that the job uses has no counterpart, or two trees on one node
-        would have the same port.
+    :param former: `Placement.former` of the job's previous restore. The job still knows addresses of nodes
+        that it ran on before, for example from MASTER_ADDR.
+    :param management: the addresses of each new node's management interfaces.
+    :raises PlacementError: an address that the job uses has no counterpart, or two trees on one node would
+        have the same port.
     """
     management = management or {}
     placed = [

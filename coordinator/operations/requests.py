@@ -56,15 +56,20 @@ class RestoreRequest:
     into: Sequence[TargetContainer] = ()
     """The new container of each tree."""
     lease: timedelta | None = None
-    """The term of the restored job's lease; zero for no lease, None for the term that the job had."""
+    """How long the restored job's lease lasts without a renewal; zero for no lease, None for as long as the
+    job's last one.
+    """
     replaces: ClusterJob | None = None
-    """For a recovery or restart: the incarnation whose allocation the job continues. The executor then has
-    one node for each tree, and nodes in `assume_dead` are not asked at all.
+    """For a recovery or restart: the record of the incarnation that this one replaces, whose labels and
+    scheduler time limit it keeps. The given nodes are then one for each tree, and nodes in `assume_dead` are
+    not contacted at all.
     """
     findings: Sequence[Finding] = ()
-    """What the command has found about the job as a whole. Its nodes add their own findings."""
+    """The findings of the command's checks of the job as a whole. Each node adds those of its own checks."""
 
     @property
     def is_placed(self) -> bool:
-        """Whether the executor's nodes are already one for each tree, rather than nodes to choose from."""
+        """Whether the nodes given for this restore are already one for each tree, rather than nodes to choose
+        from.
+        """
         return bool(self.into or self.replaces)

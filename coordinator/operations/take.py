@@ -219,8 +219,8 @@ def _build_commit(
 
 
 def _commit(repository: Repository, index: ChunkIndex, pending: Commit, *, keep_id: bool) -> str:
-    """Write the commit, and return the snapshot's id. With `keep_id`, try to keep the id and predecessors
-    that the caches know; otherwise the repository chooses them.
+    """Write the commit, and return the snapshot's id. With `keep_id`, try to keep the id and the predecessor
+    snapshots under which the agents' caches already hold this take; otherwise the repository chooses them.
     """
     if keep_id and add_commit_safely(repository, pending, index=index):
         return pending.snapshot

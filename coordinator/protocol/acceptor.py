@@ -25,7 +25,9 @@ the process's descriptor limit if that is less.
 HANDSHAKE = timedelta(seconds=10)
 """The time in which a client must authenticate."""
 _DISPLACE_AFTER_SECONDS = 0.25
-"""Seconds before a client can be displaced: in a burst of real clients, the later ones wait instead."""
+"""Seconds before an unauthenticated client may be disconnected to make room for a new one. So in a burst of
+real clients, the later ones wait instead.
+"""
 _POLL_SECONDS = 0.05
 """Seconds between checks of the deadlines, and between tries while descriptors or threads have run out."""
 
@@ -33,9 +35,9 @@ _POLL_SECONDS = 0.05
 class Acceptor:
     """Serves each connection of a listener in a thread of its own.
 
-    :param serve: gets each connection, which is closed afterwards unless it was trusted. Its reads and writes
-        fail when the client's time is over. It may raise OSError.
-    :param limit: a client's time.
+    :param serve: gets each connection, which is closed afterwards unless it has called :meth:`trust` for it.
+        Its reads and writes fail when the client's time is over. It may raise OSError.
+    :param limit: how long a client may take to authenticate.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class Acceptor:
         self._most = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}
-        """The address of each client that has a slot."""
+        """The IP address of each connected client that has not authenticated yet."""
         self._since: dict[socket.socket, float] = {}
         """When each client's time limit began, oldest first. Clients that were disconnected or wait for us
         are left out.
@@ -114,8 +116,8 @@ class Acceptor:
                 self._disconnect(link)
 
     def _make_room(self) -> bool:
-        """Return whether a slot is free. If none is, disconnect the oldest client of the address that has the
-        most.
+        """Return whether another unauthenticated client may connect. If their limit is reached, disconnect
+        the oldest client of the address that has the most.
         """
         with self._changed:
             if len(self._hosts) >= self._most and self._since:

@@ -52,7 +52,9 @@ class Phase(StrEnum):
     GO = "go"
     PAGES = "pages"
     UPLOAD = "upload"
-    """Copy a take from the nodes' caches to the repository. Only takes whose PAGES went to caches have it."""
+    """Copy a take from the nodes' caches to the repository. Only takes that stored their pages in the caches
+    have this phase.
+    """
     PLAN = "plan"
     FETCH = "fetch"
     COMPLETE = "complete"
@@ -91,15 +93,17 @@ class BarrierOutcome(StrEnum):
     """How an operation ended for the coordinator."""
 
     DONE = "done"
-    """Every node said yes to everything: a take may be committed, a restored job runs."""
+    """Every phase succeeded on every node: a take may be committed, a restored job runs."""
     ABORTED = "aborted"
-    """The operation ended before GO was sent."""
+    """The operation ended before the nodes were told to resume the job (phase GO)."""
     LOST = "lost"
-    """It ended after GO was sent: a take's job runs and its snapshot is lost; a restore's trees are
-    killed.
+    """The operation failed after the nodes were told to resume the job (phase GO): a take's job runs and its
+    snapshot is lost; a restore's trees are killed.
     """
     IN_DOUBT = "in-doubt"
-    """A migration was interrupted in or after WENT. Only its deciding node knows whether it is committed."""
+    """A migration was interrupted in or after its commit (phase WENT). Only the destination that records the
+    outcome knows whether it is committed.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +123,7 @@ class Vote:
     phase: Phase
     yes: bool
     why: str = ""
-    """The reason for a no."""
+    """Why the phase failed on this node, if it did."""
 
 
 class Barrier:
@@ -145,15 +149,16 @@ class Barrier:
 
     @property
     def waiting_for(self) -> frozenset[str]:
-        """Nodes that have not voted in this phase."""
+        """The nodes that have not yet reported whether the current phase succeeded."""
         return frozenset() if self.outcome else self.nodes - self._yes
 
     def begin(self) -> Phase:
         return self.phase
 
     def vote(self, vote: Vote) -> Phase | None:
-        """Handle a vote. Votes from other epochs or finished phases are ignored. A late no still counts,
-        because that node has left the operation."""
+        """Handle a node's report of whether a phase succeeded. Reports of other operations or finished phases
+        are ignored, but a late failure still counts, because that node has left the operation.
+        """
         if self.outcome or vote.epoch != self.epoch or vote.node not in self.nodes:
             return None
         if not vote.yes:
@@ -198,7 +203,8 @@ Reaction = RunPhase | Vote
 class BarrierParticipant:
     """A node's side of one operation.
 
-    Every method returns what is to be done now: at most one phase, or a vote to be sent.
+    Every method returns what is to be done now: at most one phase to run, or a phase's success or failure to
+    report to the coordinator.
     """
 
     def __init__(self, epoch: int, node: str, phases: Sequence[Phase]) -> None:
@@ -219,8 +225,10 @@ class BarrierParticipant:
         return self._phases[: self._next]
 
     def command(self, command: PhaseCommand) -> Reaction | None:
-        """Handle a command. Repeats are answered again, and other epochs are refused. Early commands are
-        dropped: the coordinator never sends one before the last was answered."""
+        """Handle the coordinator's command to run a phase. A repeated one is answered again, and one of
+        another operation is refused. One that comes too early is dropped: the coordinator never sends one
+        before the last was answered.
+        """
         if command.epoch != self.epoch:
             return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
         if command.phase in ENDINGS:

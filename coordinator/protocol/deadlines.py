@@ -15,7 +15,9 @@ OPEN = 30 * _SECOND
 STOP_TRY = 0.2 * _SECOND
 STOP_TRIES = 3
 RETRY = 0.2 * _SECOND
-"""How long the job runs before a second attempt; twice that before the third, and so on."""
+"""How long the job runs before a failed take or migration is tried a second time; twice that before the
+third, and so on.
+"""
 GIVE_UP = 30 * _SECOND
 """Time for criu to abort cleanly. It is longer than any phase, because killing criu may harm the job."""
 GO = 10 * _SECOND
@@ -24,11 +26,13 @@ STOP_GRACE = 10 * _SECOND
 NETWORK = _SECOND
 """Allowance for message round trips."""
 PAGES = 24 * 3600 * _SECOND
-"""Time for a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a lost
-node shows as a broken stream.
+"""The time limit of a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a
+lost node is noticed sooner by its broken gRPC stream.
 """
 PLAN = 600 * _SECOND
-"""Time for the phase PLAN, which may have to compute digests of the job's files."""
+"""The time limit of the phase PLAN, an operation's first checks, which may have to compute digests of the
+job's files.
+"""
 GPU = 1800 * _SECOND
 """Time for the GPU memory of all nodes to reach the host, or to return. It only catches hangs: each node has
 a shorter limit for its own copy (snapshot/timing.py).
@@ -38,9 +42,12 @@ HOLD = 300 * _SECOND
 kills it.
 """
 NCCL_LEASE = 10 * _SECOND
-"""Frozen ranks that hear nothing from us for this long resume by themselves."""
+"""Ranks whose NCCL calls are held back for a take resume by themselves if they hear nothing from the worker
+for this long.
+"""
 NCCL_WATCHDOG = 0.2 * _SECOND
-"""The wait between DOWN and LOCK. torch's watchdog polls every 100 ms, and checks a call's age before it sees
+"""The wait between destroying the NCCL communicators (phase DOWN) and locking the GPUs (LOCK), so that
+torch's watchdog sees the last calls complete. It polls every 100 ms, and checks a call's age before it sees
 that the call is complete (ProcessGroupNCCL.cpp).
 """
 QUIESCE_RETRY = 0.3 * _SECOND
@@ -48,13 +55,13 @@ QUIESCE_RETRY = 0.3 * _SECOND
 DIAL = 10 * _SECOND
 """Time for a migration's destination to connect to its source."""
 OUTCOME_RETRY = 0.2 * _SECOND
-"""A node that waits for the outcome of a migration asks this often."""
+"""How often a node with a paused tree asks whether its migration was committed or aborted."""
 DISCARD = 120 * _SECOND
 """Time for the kernel to free the memory of a migration's source tree."""
 STANDBY = 10 * _SECOND
 """Time for a cw-standby to send or accept a message."""
 POLL = _SECOND / 20
-"""How often to check for a change that a job is waiting for."""
+"""The interval of polling loops during which a job is kept waiting, as in a pause or a recovery."""
 SILENCE = 2 * _SECOND
 """A node that takes longer than this to say what it runs counts as silent. Silence alone never
 makes it dead.
@@ -64,13 +71,19 @@ PROBE = _SECOND
 GONE = 15 * _SECOND
 """How long a node must show no sign of life before a standby runs its job elsewhere."""
 SLOW_NODE = 600 * _SECOND
-"""How long a requeued job waits for an agent that is up but does not answer."""
+"""How long a job that its scheduler has requeued waits for an agent whose node is up, but that does not
+answer.
+"""
 HURRIED_ABORT = 0.3 * _SECOND
-"""Time for a take or migration that waits for a dead node to abort. Then its command is killed."""
+"""How long a recovery gives a take or migration that is stuck on a dead node to abort. Then it kills that
+operation's command.
+"""
 _CONNECTION = _SECOND / 1000
-"""Allowance for each TCP connection. criu needs a third of it to dump one, and less to rebuild it."""
+"""The time that each TCP connection of a tree adds to its time limits. criu needs a third of it to dump one,
+and less to rebuild it.
+"""
 FIRST_STEP = 60 * _SECOND
-"""How long `recover` watches the job's output for a step."""
+"""How long `recover` watches the restored job's output for its first training step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +143,7 @@ def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
 
 
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:
-    """Return how long the coordinator waits for the votes of each phase of a take.
+    """Return how long the coordinator waits for all nodes to finish each phase of a take.
 
     A node aborts by itself when its tree has been paused for `max_pause`, so waiting longer would gain
     nothing.
@@ -166,7 +179,7 @@ def restored_hold(*, gpu: bool) -> timedelta:
 
 
 def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
-    """Return how long the coordinator waits for the votes of each phase of a restore."""
+    """Return how long the coordinator waits for all nodes to finish each phase of a restore."""
     return {
         Phase.PLAN: PLAN,
         Phase.FETCH: PAGES,
@@ -178,8 +191,8 @@ def restore_phases(*, gpu: bool = False) -> dict[Phase, timedelta]:
 
 
 def migration_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
-    """Return how long the coordinator waits for the votes of each phase of a migration. During the pause, the
-    nodes' own deadlines expire first.
+    """Return how long the coordinator waits for all nodes to finish each phase of a migration. During the
+    pause, the nodes' own deadlines expire first.
     """
     paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
     running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
@@ -201,24 +214,25 @@ def nccl_probe(nccl_timeout: timedelta) -> timedelta:
 
 
 def nccl_lease(nccl_timeout: timedelta) -> timedelta:
-    """Return how long frozen ranks wait for us before they resume by themselves.
+    """Return how long ranks whose NCCL calls are held back for a take wait for the worker, before they resume
+    by themselves.
 
-    It is well within UP's limit, because ranks whose worker has died reach UP that much later than their
-    peers.
+    It is well within the time limit for recreating the communicators (phase UP), because ranks whose worker
+    has died begin that so much later than their peers.
     """
     return min(NCCL_LEASE, nccl_timeout / 2)
 
 
 def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
-    """Return how long a rank waits for its peers in UP. After an abort, they may still be copying GPU memory
-    to the host and back, at 1 GB/s.
+    """Return how long a rank waits for its peers while it recreates its NCCL communicators (phase UP). After
+    an abort, they may still be copying GPU memory to the host and back, at 1 GB/s.
     """
     return nccl_timeout + 2 * _SECOND * gpu_bytes / 1e9
 
 
 def nccl_resumed(up: timedelta) -> timedelta:
-    """Return how long it may take until ranks run again or have given up. They may have to finish
-    DOWN first.
+    """Return how long it may take until ranks have recreated their NCCL communicators, or have given up. They
+    may first have to finish destroying the old ones (phase DOWN).
     """
     return 2 * up + GO
 

@@ -12,29 +12,33 @@ from cw_snapshot.errors import CwError
 
 _MAX_JOBS = 256
 _FORGOTTEN = "*"
-"""The key under which the newest dropped epoch is kept. It applies to every job that has no entry."""
+"""The key in the file of epochs (operation numbers) that holds the highest one of all jobs dropped from the
+file. That number applies to every job that has no entry.
+"""
 
 
 class Epochs:
-    """The newest epoch of each job, kept in a file of bounded size."""
+    """The number (epoch) of each job's newest operation, kept in a file of bounded size."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
 
     def newest(self, job: str) -> int:
-        """Return the job's newest epoch, or 0 if it has none."""
+        """Return the number (epoch) of the job's newest operation, or 0 if it has had none."""
         known = read_json(self._path) or {}
         return int(known.get(job, known.get(_FORGOTTEN, 0)))
 
     def newest_of_trees(self, job: str) -> int:
-        """Return the newest epoch among this node's trees of a job, whose keys are JOB/TREE."""
+        """Return the number (epoch) of the newest operation on any of this node's trees of a job. They are
+        kept under the keys JOB/TREE.
+        """
         known = read_json(self._path) or {}
         wanted = (job, _FORGOTTEN)
         return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
 
     def next(self, job: str, seen: int = 0) -> int:
-        """Record and return the epoch of a new operation, which is larger than all before.
+        """Record and return the number (epoch) of a new operation on a job, which is larger than all before.
 
         :param seen: the newest epoch the nodes know, perhaps from another coordinator or before a clock
             correction.
@@ -54,7 +58,9 @@ class Epochs:
             return True
 
     def trim(self) -> None:
-        """Drop the oldest entries from a file of an older release, which kept every job."""
+        """Drop the oldest jobs from the file of operation numbers, if an older release, which kept every job,
+        has let it grow too large.
+        """
         with self._lock, suppress(OSError, CwError):
             if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))

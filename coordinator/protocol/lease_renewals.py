@@ -38,7 +38,8 @@ class Renewal(NamedTuple):
 
 
 def verify_renewal(datagram: bytes, kind: bytes, key_of: Callable[[str], str | None]) -> Renewal | None:
-    """Decode a datagram of this kind. Return None if it is malformed or not properly signed.
+    """Decode a lease's renewal request or grant, whichever `kind` names. Return None if the datagram is
+    malformed or not properly signed.
 
     :param key_of: returns the key of a job's lease. It is called with untrusted job ids.
     """

@@ -45,7 +45,7 @@ class Lease:
     trees: int
     term: float
     witnesses: dict[str, str]
-    """HOST:PORT by node. Fixed for the life of the lease."""
+    """The HOST:PORT of each witness's agent, by node. Fixed for the life of the lease."""
     key: str = field(repr=False)
     complete: bool = False
     """True once every tree of the job has a lease guard."""
@@ -78,14 +78,15 @@ def remaining(term: float, silence: float) -> float:
 class LeaseState:
     """What a witness knows of one job's leases. A change must be on disk before the witness answers.
 
-    `silence` is the time since each guard's last grant, or since the witness started if that is shorter.
+    The methods' argument `silence` gives the seconds since the witness last renewed each guard's lease, or
+    since the witness started if that is shorter.
     """
 
     leases: tuple[Lease, ...] = ()
     """The job's latest leases, oldest first."""
     holders: Mapping[str, LeaseHolder] = field(default_factory=dict)
     fenced: int = 0
-    """No lease up to this serial is renewed."""
+    """The witness renews none of the job's leases whose serial number is this or lower."""
     void: bool = False
     """True if the job has since begun again without a lease, so that these leases prove nothing about it."""
 
@@ -124,7 +125,7 @@ class LeaseState:
         return replace(self, fenced=max(self.fenced, serial))
 
     def withdraw(self, serial: int) -> LeaseState:
-        """Return the state without the lease of a failed operation. Its guards still block the next lease
-        until they run out.
+        """Return the witness's state without the lease of a failed operation. No newer lease is admitted
+        until the renewals that its guards already got have run out.
         """
         return replace(self, leases=tuple(lease for lease in self.leases if lease.serial != serial))

@@ -1,4 +1,5 @@
-"""The outcome of a migration, and how a node that has lost its coordinator asks the deciding node for it.
+"""Whether a migration is committed or aborted, and how a node that has lost its coordinator asks for this
+outcome. It asks the *deciding node*, the one destination that records it.
 
 Question and answer are one UDP datagram each, at the address and port of the deciding node's agent, signed
 with a key of this migration. An outcome never changes, so loss, repeats and replays do no harm. The outcome
@@ -36,17 +37,19 @@ class DecidingNode:
 
     node: str
     address: str
-    """HOST:PORT of its agent."""
+    """HOST:PORT of the agent on the node that records the migration's outcome."""
     key: str
     """The key that signs this migration's datagrams, in hex."""
 
     def is_reachable(self, operation: str, limit: timedelta) -> bool:
-        """Return whether the node answers our datagrams. Asking this does not decide the outcome."""
+        """Return whether the node that records the migration's outcome answers our UDP datagrams. Unlike a
+        question for the outcome, this does not abort the migration.
+        """
         return self._ask(operation, _HELLO, limit) == _HERE
 
     def ask_outcome(self, operation: str, limit: timedelta) -> MigrationOutcome | None:
-        """Return the outcome, or None if there is no answer. Asking aborts a migration that is not yet
-        committed.
+        """Ask this node whether the migration is committed or aborted; None if there is no answer. Asking
+        aborts a migration that is not yet committed.
         """
         word = self._ask(operation, _SETTLE, limit)
         return MigrationOutcome(word) if word in tuple(MigrationOutcome) else None
@@ -72,7 +75,8 @@ def datagram_socket(address: str) -> tuple[socket.socket, Any]:
 def answer_datagram(
     question: bytes, key_of: Callable[[str], str | None], settle: Callable[[str], MigrationOutcome]
 ) -> bytes | None:
-    """Return the answer to a datagram, or None if it is not a properly signed question.
+    """Return the answer to a UDP datagram that asks whether a migration is committed, or None if it is not a
+    properly signed question.
 
     :param key_of: returns the key of an operation that this node decides. It is called with untrusted names.
     :param settle: returns an operation's outcome, after aborting the migration if it has none yet.

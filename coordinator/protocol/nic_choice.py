@@ -30,8 +30,8 @@ from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 DEFAULT_NIC = ""
 """Stands for the address that NCCL has chosen itself, where a NIC's name is expected."""
 BUSY_REPORT: QuiesceReport = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
-"""Sent along with a node's first report. An older coordinator reads only this part, takes the node for busy,
-and starts another round.
+"""A made-up status of a busy rank, which a node adds to its first report about its NICs. A coordinator too
+old to test NICs reads only this, takes the node for busy, and asks again.
 """
 _MAX_REASONS = 8
 
@@ -51,7 +51,7 @@ class _Ring:
     unchecked: list[str]
     """The participants whose agents are too old to test their NICs."""
     nics: Sequence[str] = (DEFAULT_NIC,)
-    """The NICs that are being tried; empty once one is chosen."""
+    """The NICs over which these ranks are now testing their connections; empty once one is chosen."""
     faults: list[str] = field(default_factory=list)
 
     def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup]]:
@@ -63,8 +63,8 @@ class _Ring:
             group.targets = {nic: (*listeners[nic], token) for nic in self.nics if nic in listeners}
 
     def evaluate(self) -> bool:
-        """Choose a NIC that all groups have reached, or else the NICs to try next. Return False if none is
-        left.
+        """Choose a NIC over which each group of ranks in this ring has reached the next, or else the NICs to
+        try next. Return False if none is left.
         """
         for nic in self.nics:
             if all(nic in group.reached for group in self.groups):
@@ -94,7 +94,9 @@ class _Ring:
 
 
 def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, Sequence[str]]) -> list[_Ring]:
-    """Put the rank groups that share communicators, directly or through others, into one ring.
+    """Arrange groups of ranks (those of one tree with one bootstrap address) in rings, in which each tests
+    its connection to the next. Groups that share NCCL communicators, directly or through others, are in the
+    same ring.
 
     :param groups: by participant.
     :param unchecked: the communicators of each participant whose agent is too old to test its NICs.
@@ -128,9 +130,11 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
 
 
 class QuiesceRounds:
-    """The coordinator's side of the phase CUT: first choose the NICs, then search for a quiesce point.
+    """The coordinator's side of the phase CUT of a take: first choose the NICs over which NCCL will recreate
+    its communicators, then search for a quiesce point.
 
-    Participants with an older agent skip the choice, and wait for it with their ranks frozen.
+    Participants whose agent is too old to test NICs skip the choice, and wait for it with their ranks' NCCL
+    calls held back.
     """
 
     def __init__(self, search: QuiesceSearch) -> None:

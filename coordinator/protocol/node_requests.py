@@ -39,20 +39,26 @@ class NodeTakeRequest:
     job: str
     tree: int = 0
     root: int = 0
-    """Pid of a tree that we did not start; 0 for the job's own."""
+    """The pid of the root process of a tree that cw-snapshot did not start; 0 to find the tree from the job's
+    record.
+    """
     stop: bool = False
     force: bool = False
     gpu: bool = False
     plan_only: bool = False
     collapse: bool = False
-    """First collapse small pages into huge pages. Neither this nor `fault` is sent to agents."""
+    """First merge the job's small pages into huge pages, to shorten the pause. Like `fault`, which tests
+    inject, it is not sent to agents.
+    """
     fault: InjectedShadowFault | None = None
     nccl: timedelta | None = None
     """With `gpu`: the time limit for destroying NCCL's communicators. None if an agent is too old
     for that.
     """
     shelf: str = ""
-    """The entry of the node's cache to which pages go first; empty to bypass the cache."""
+    """The name of the entry in the node's cache to which this take's pages go before they are uploaded; empty
+    to bypass the cache.
+    """
 
     @property
     def phases(self) -> tuple[Phase, ...]:
@@ -94,7 +100,9 @@ class NodeRestoreRequest:
     addresses.
     """
     into: Placeholder | None = None
-    """The container to restore into, if any. `record` then has that container's labels and owner."""
+    """The container to restore into, if any. The job record in this request then has that container's labels
+    and owner.
+    """
 
     @property
     def phases(self) -> tuple[Phase, ...]:
@@ -113,8 +121,8 @@ class MigrationRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeMigrationRequest:
-    """Asks a node to play one role for one tree in a migration; `BeginMove` in wire/agent.proto explains the
-    fields.
+    """Asks a node to be the source or the destination of one tree in a migration, or to pause a tree that
+    stays; `BeginMove` in wire/agent.proto explains the fields.
     """
 
     job: str
@@ -128,7 +136,7 @@ class NodeMigrationRequest:
     trust: bool = False
     addresses: AddressTables | None = None
     operation: str = ""
-    """The operation's id. It is set only on the node, from the stream's first message."""
+    """The operation's id. It is set only on the node, from the coordinator's first gRPC message."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:

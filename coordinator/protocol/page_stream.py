@@ -25,10 +25,14 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 CONNECTIONS = 6
-"""The number of connections for pages. One more is kept free for urgent batches."""
+"""The number of TCP connections that carry a migrating tree's pages. One more is kept free for control
+messages, which must not wait behind pages.
+"""
 _RAW, _ZSTD, _PROBE, _ACK = range(4)
 _HANDLING = struct.Struct("<d")
-"""The body of an acknowledgement: the seconds that the destination spent on the batch."""
+"""The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
+batch.
+"""
 
 
 class PageStreamError(CwError):
@@ -43,7 +47,9 @@ class PageStreamError(CwError):
 
 
 class CompressionChooser:
-    """Decides from moving averages whether compressing a batch gets it across sooner."""
+    """Decides from moving averages whether compressing a batch of pages gets it to a migration's destination
+    sooner.
+    """
 
     _SAMPLE_EVERY = 32
     _UNPACKING = 1.4
@@ -54,7 +60,7 @@ class CompressionChooser:
         self._sent = self._sending = self._saved = self._saving = 0.0
 
     def should_compress(self) -> bool:
-        """Return whether to compress the next batch. Now and then it says yes only to get a new
+        """Return whether to compress the next batch of pages. Now and then it says yes only to get a new
         measurement.
         """
         self._batches += 1
@@ -69,7 +75,9 @@ class CompressionChooser:
 
 
 class _StreamEnd:
-    """The sockets of one end of the stream. Any thread may shut them down with :meth:`fail`."""
+    """The TCP sockets that carry a migration's pages, on the source or on the destination. Any thread may
+    shut them down with :meth:`fail`.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -108,7 +116,8 @@ class _SenderConnection:
 
 
 class PageStreamSender(_StreamEnd):
-    """The source's end of the stream. After :meth:`accept` it serves as the migration's `PageSender`.
+    """Sends a migrating tree's pages from the source, over encrypted TCP connections. After :meth:`accept` it
+    serves as the migration's `PageSender`.
 
     :param host: our address to listen on.
     :param key: known to these two ends and the coordinator only.
@@ -132,7 +141,7 @@ class PageStreamSender(_StreamEnd):
         self._threads = ThreadPoolExecutor(2 * CONNECTIONS, "page link")
         self._counting = threading.Lock()
         self.wire_bytes = 0
-        """Bytes of batches sent so far, after compression."""
+        """Bytes sent to the migration's destination so far, after compression."""
 
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
@@ -152,7 +161,9 @@ class PageStreamSender(_StreamEnd):
                 self._listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
 
     def probe(self) -> float:
-        """Measure the rate for bytes that don't compress, in bytes per second."""
+        """Measure the rate to the migration's destination with data that does not compress, in bytes per
+        second.
+        """
         count, begun = 2 * CONNECTIONS, time.monotonic()
         self._send_all([len] * count, _PROBE, urgent=False)
         return count * BATCH_BYTES / (time.monotonic() - begun)
@@ -206,10 +217,10 @@ class PageStreamSender(_StreamEnd):
 
 
 class PageStreamReceiver(_StreamEnd):
-    """The destination's end of the stream.
+    """Receives a migrating tree's pages on the destination, over encrypted TCP connections.
 
-    :param take_in: called with each batch, from several threads.
-    :param failed: called with the cause when the stream ends, also when the source closes it.
+    :param take_in: called with each batch of pages, from several threads.
+    :param failed: called with the cause when the connections end, also when the source closes them.
     """
 
     def __init__(

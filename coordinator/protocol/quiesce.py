@@ -44,7 +44,9 @@ def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) ->
 
 
 def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]) -> list[CallCounts]:
-    """Return, for each process, the targets that concern it and that it has not reached."""
+    """Return, for each process, the NCCL call counts that it has yet to reach for the quiesce point, by
+    communicator or by pair of sender and receiver.
+    """
     concerning: dict[tuple[str, int | None], list[str]] = defaultdict(list)
     for key in targets:
         comm, *ends = key.split(":")
@@ -76,10 +78,11 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
 
 
 class QuiesceSearch:
-    """The coordinator's side of the search. Each round, it gets the statuses of all processes and returns the
-    next step.
+    """The coordinator's side of the search for a quiesce point. In each round, it gets the NCCL call counts
+    of all processes, and returns what they are to do next.
 
-    :param patience: how long nothing may change before the ranks are thawed. It doubles with each try.
+    :param patience: how long nothing may change before a try is given up and the ranks run freely again. It
+        doubles with each try.
     :param longest: a try ends after this time even if ranks keep making calls.
     """
 
@@ -91,7 +94,8 @@ class QuiesceSearch:
         self._begun = self._changed = self._nudged = 0.0
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
-        """Return each participant's next step.
+        """Return what each participant is to do next to reach the quiesce point, given the NCCL call counts
+        that all have reported.
 
         :param reports: by participant.
         :param now: seconds on a monotonic clock.

@@ -20,7 +20,7 @@ from cw_snapshot.errors import CwError
 
 @dataclass(frozen=True, slots=True)
 class PhaseAnswer:
-    """A participant's vote, with the phase's result for a yes or the error for a no."""
+    """A participant's answer to a phase: whether it succeeded, with the phase's result or else the error."""
 
     vote: Vote
     result: JsonObject = field(default_factory=dict)
@@ -37,7 +37,9 @@ class BytesDone:
 
 @dataclass(frozen=True, slots=True)
 class RoundReport:
-    """A participant's report in a round. The participant now waits for its reply."""
+    """A participant's report in one round of the search for a quiesce point. The participant now waits for
+    the coordinator's reply.
+    """
 
     report: QuiesceReport
 
@@ -59,14 +61,16 @@ class InboxMessage:
 
 
 class Transport(ABC):
-    """The connections to all participants of one operation. No method raises a participant's error: that
-    arrives in `inbox` as a vote.
+    """The coordinator's connections to all participants of one operation. No method raises a participant's
+    error: that arrives as a message in the queue `inbox`.
     """
 
     epoch: int
     inbox: queue.Queue[InboxMessage]
     cause: Exception | None = None
-    """The error that stopped the coordinator. A participant in this process adds its evidence to it."""
+    """The error that stopped the coordinator. A participant that runs in this process adds its own details to
+    that error.
+    """
 
     @abstractmethod
     def send_phase(self, phase: Phase) -> None:
@@ -78,14 +82,12 @@ class Transport(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Stop sending. A participant that has not finished undoes its part; each then sends
-        :class:`StreamEnded`.
-
+        """Stop sending to the participants. One that has not finished undoes its part; each then sends
         :class:`StreamEnded`.
         """
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
-        """End a round by sending each participant its reply. Only transports that carry rounds implement
-        this.
+        """End one round of the search for a quiesce point, by sending each participant its reply. Only the
+        transport to agents implements this.
         """
         raise NotImplementedError

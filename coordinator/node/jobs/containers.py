@@ -56,8 +56,8 @@ def named_target(text: str) -> TargetContainer:
 
 
 def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str, int]:
-    """Return the job id and the root's pid for a take of a container. The pid is 0 for a job that has a
-    record.
+    """Return the job id and the pid of the job's root process, for a take of a container. The pid is 0 if the
+    state directory already has a record of the job.
 
     :param name: the id that the user gave.
     :raises UsageError: the container holds a job of another id, or part of one that another node leads.

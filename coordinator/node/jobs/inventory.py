@@ -13,7 +13,9 @@ from cw_snapshot.coordinator.settings import Settings
 
 
 def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
-    """Answer the topic `trees`: this node's trees of a job, and whether the node runs no job at all."""
+    """Answer the coordinator's question `trees`: this node's trees of a job, and whether the node runs no job
+    at all.
+    """
     job, stores = question["job"], tree_stores(settings.state_dir)
     found = [_tree_state(tree, store.find(job)) for tree, store in stores.items() if store.knows(job)]
     return {"trees": found, "idle": not any(running_jobs(settings.state_dir))}

@@ -15,7 +15,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.output import truncation
 
 BLOCK = 1 << 20
-"""Maximum block size in bytes."""
+"""The most bytes of a job's log that one read returns."""
 _STEP = 1 << 16
 _TRIES = 3
 """How often to read a block again if cw-init shortens the log meanwhile."""
@@ -38,14 +38,16 @@ class LogBlock:
 
     data: bytes
     offset: int
-    """Offset of the next byte."""
+    """The offset in the log at which the next read continues."""
     ended: bool
     """The job has ended, and this is the last of its output."""
     path: str
 
 
 ReadLog = Callable[[int, int | None], LogBlock]
-"""Reads a block from an offset or, unless the count is None, from the last N lines."""
+"""A function of `(offset, lines)` that reads one block of a job's log: from the byte offset if `lines` is
+None, or else from that many lines before the end.
+"""
 
 
 def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: int = 0) -> LogBlock:

@@ -1,4 +1,4 @@
-"""Keep the store's credentials out of a job's environment, and put the net plugin's key in."""
+"""Keep the store's credentials out of a job's environment, and add a secret key for our NCCL net plugin."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from fnmatch import fnmatchcase
 
 NET_KEY = "CWSNAP_NET_KEY"
 _OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
-"""The variables in which boto3 finds keys (botocore/credentials.py). It is a pattern, because new releases
-add names.
+"""Matches the environment variables in which boto3 finds S3 credentials (botocore/credentials.py). It is a
+pattern, because new boto3 releases add names.
 """
 _HARMLESS = (
     "AWS_REGION",
@@ -41,7 +41,8 @@ def without_store_keys(environment: Mapping[str, str], passed: Sequence[str]) ->
 
 
 def with_net_key(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment with a new key for the net plugin, unless the user has chosen one.
+    """Return a job's environment with a new secret key for our NCCL net plugin, unless the user has chosen
+    one.
 
     A variable, unlike a file, travels in snapshots to whichever node restores them.
     """

@@ -1,5 +1,5 @@
-"""Count a tree's sockets. The coordinator raises the default pause limit of all nodes by the
-largest count.
+"""Count a tree's sockets. Each takes time to dump, so the coordinator lengthens the default pause limit of
+all nodes according to the tree that has the most.
 """
 
 from __future__ import annotations
@@ -11,6 +11,6 @@ from cw_snapshot.snapshot.cost.tree_size import count_sockets
 
 
 def of_tree(_node: str, settings: Settings, question: TreeQuestion) -> SocketsAnswer:
-    """Answer the topic `sockets`."""
+    """Answer the coordinator's question `sockets`: how many sockets one tree on this node holds."""
     record = tree_store(settings.state_dir, question["tree"]).running(question["job"])
     return {"sockets": count_sockets(record.root_pid)}

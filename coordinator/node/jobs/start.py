@@ -32,8 +32,8 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _FIRST_PORT = 20000
 _PORTS = 10000
-"""The number of rendezvous ports. They lie below the ephemeral range, which begins at 32768
-(net.ipv4.ip_local_port_range).
+"""The size of the range from which a job's MASTER_PORT is chosen. It lies below the ephemeral range, which
+begins at 32768 (net.ipv4.ip_local_port_range).
 """
 
 
@@ -53,13 +53,17 @@ class StartRequest:
     stdin: JobInput = NO_INPUT
     """The job's stdin; for local jobs only."""
     pass_env: Sequence[str] = ()
-    """Names or patterns of variables that the job inherits although they may give access to the store."""
+    """Names or patterns of environment variables that the job inherits although they may hold the store's
+    credentials.
+    """
     lease: timedelta | None = None
-    """The term of its lease; for jobs on nodes of a cluster only."""
+    """How long the job's lease lasts without a renewal; for jobs on nodes of a cluster only."""
     findings: Sequence[Finding] = ()
-    """What the command has found about the job as a whole. Its nodes add theirs."""
+    """The findings of the command's checks of the job as a whole. Each node adds those of its own checks."""
     strict: bool = False
-    """The setting `strict_start`."""
+    """Refuse to start the job if the checks find anything that would make its takes fail (the setting
+    `strict_start`).
+    """
     inherited: InheritedSettings | None = None
     """The resource limits, priorities and the like that the job gets instead of inheriting the agent's."""
 
@@ -95,8 +99,8 @@ def job_environment(
 
 
 def free_port(folder: Path) -> int:
-    """Return a rendezvous port for the job with this folder. A folder gets the same port as long as that is
-    free.
+    """Return a free port for MASTER_PORT, derived from the path of the job's folder in the state directory. A
+    folder gets the same port as long as that is free.
 
     Jobs take seconds to start listening. Two that start together get different ports, even with the same name
     in different state directories.
@@ -140,7 +144,7 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
 
 @dataclass(frozen=True, slots=True)
 class TreePosition:
-    """Where a tree stands in its job."""
+    """A tree's number among the trees of its job, how many there are, and their incarnation."""
 
     node_rank: int = 0
     nnodes: int = 1
@@ -158,8 +162,8 @@ def start_tree(
     """Start a job's tree on this node.
 
     :param environment: the job's environment. The variables of its user, such as HOME, are added here.
-    :param findings: the start findings to keep in the tree's record. A job on several nodes keeps them in the
-        coordinator's record instead.
+    :param findings: what the checks before the start have found, to keep in the tree's record. A job on
+        several nodes keeps them in the coordinator's record instead.
     :raises JobRunsError: a job of that id runs here.
     """
     command = list(request.command)

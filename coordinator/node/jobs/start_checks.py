@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 
 def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False) -> list[Finding]:
-    """Return the start findings for a tree that runs outside containers."""
+    """Return findings about what would make later takes fail, for a tree that is about to run on this node
+    outside containers.
+    """
     return start_checks.findings(
         StartFacts(environment, gpu, restored, ordinary_user=caller_context.ordinary_uid() is not None)
     )
@@ -28,7 +30,9 @@ def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False
 def in_container(
     pid: int, settings: Settings, environment: Mapping[str, str], *, gpu: bool, restored: bool = False
 ) -> list[Finding]:
-    """Return the start findings for a tree that will run in the container of process `pid`."""
+    """Return findings about what would make later takes fail, for a tree that will run in the container of
+    process `pid`.
+    """
     container = lookup.of_pid(pid)
     return start_checks.findings(
         StartFacts(environment, gpu, restored, container, pid, settings.trusts(container))
@@ -41,8 +45,8 @@ def of_restore(
     settings: Settings,
     planned: Sequence[Finding] = (),
 ) -> list[dict[str, Any]]:
-    """Return the start findings for a restored tree, with the coordinator's, in the form that its record
-    keeps.
+    """Return findings about what would make later takes of a restored tree fail, this node's and the
+    coordinator's, as JSON for the tree's record.
 
     :param planned: the findings of the restore's own plan.
     :raises StartRefusedError: there are findings, and the coordinator or this node sets `strict_start`.
@@ -60,8 +64,8 @@ def of_restore(
 
 
 def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> bool:
-    """Return whether a restore goes into a container that could take over criu, and whose owner is trusted
-    with that.
+    """Return whether a restore goes into a container whose processes could ptrace criu, and so become root,
+    and whose owner the setting `trusted_owners` trusts with that.
     """
     if not (request.into and settings.trusted_owners):
         return False
@@ -71,7 +75,8 @@ def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> boo
 
 
 def answer(_node: str, settings: Settings, question: StartQuestion) -> StartAnswer:
-    """Answer the topic `start`: the start findings for a tree that is about to start here.
+    """Answer the coordinator's question `start`: findings about what would make later takes fail, for a tree
+    that is about to start here.
 
     :raises StartRefusedError: there are findings, and this node sets `strict_start`.
     """

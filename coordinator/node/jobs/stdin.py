@@ -19,7 +19,9 @@ class JobInput:
     file: Path | None = None
     """The file that the job reads from its beginning; None if it reads nothing."""
     lost: str = ""
-    """Describes the input that the job won't get; empty if there is none."""
+    """Describes the stdin of the starting command, such as a pipe, if the job can't get it;
+    otherwise empty.
+    """
 
 
 NO_INPUT = JobInput()

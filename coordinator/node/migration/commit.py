@@ -1,8 +1,8 @@
 """Commit or abort a migration on this node. :meth:`PreparedState.commit` is the commit point.
 
-In YIELD, each node prepares: its tree stays paused until the outcome is known, and a file holds all that is
-needed to apply either outcome. That file outlives the worker. Whoever holds the tree's lock applies the
-outcome, and every step may be repeated.
+In the phase YIELD, each node prepares: its tree stays paused until the outcome, commit or abort, is known,
+and a file holds all that is needed to apply either outcome. That file outlives the worker. Whoever holds the
+tree's lock applies the outcome, and every step may be repeated.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ class MigrationCancelledError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class PreparedRecord:
-    """The content of a prepared tree's file, promise.json."""
+    """All that is needed to commit or abort the migration of a paused tree, even after its worker has died.
+    It is kept in promise.json.
+    """
 
     operation: str
     job: str
@@ -49,7 +51,7 @@ class PreparedRecord:
 
 
 class PreparedState:
-    """A paused tree that waits for its migration's outcome.
+    """A paused tree that waits to learn whether its migration is committed or aborted.
 
     After a commit, call :meth:`switch`, :meth:`go` and :meth:`complete`. :meth:`apply` does all steps of
     either outcome.
@@ -65,8 +67,8 @@ class PreparedState:
         self._path = self._store.folder(record.job) / PREPARED_FILE
 
     def save(self) -> None:
-        """Write the file. It is not synced, because the job is paused, and a crash of the node ends the tree
-        anyway.
+        """Write promise.json, with which the agent can commit or abort this tree's migration if the worker
+        dies. It is not synced, because the job is paused, and a crash of the node ends the tree anyway.
         """
         write_json(self._path, asdict(self.record), durable=False)
 
@@ -79,7 +81,8 @@ class PreparedState:
             raise MigrationCancelledError(why=f"a process of tree {self.record.tree} was killed or resumed")
 
     def commit(self) -> None:
-        """Commit the migration, by writing its outcome durably. Only the deciding node calls this, in WENT.
+        """Commit the migration, by writing its outcome durably. Only the one destination that was chosen to
+        record the outcome calls this, in the phase WENT.
 
         From this write on, the trees on the destinations are the job, whoever dies.
 
@@ -90,7 +93,9 @@ class PreparedState:
             raise MigrationCancelledError(why="a node stopped waiting before the commit, which aborted it")
 
     def learn_outcome(self) -> MigrationOutcome | None:
-        """Try once to learn the outcome. Asking aborts a migration that is not yet committed."""
+        """Try once to learn whether the migration is committed or aborted; None if there is no answer. Asking
+        aborts a migration that is not yet committed.
+        """
         operation = self.record.operation
         if self._decisions.key(operation):
             return self._decisions.write(operation, MigrationOutcome.ENDED)
@@ -98,8 +103,8 @@ class PreparedState:
         return known or DecidingNode(**self.record.decider).ask_outcome(operation, deadlines.OUTCOME_RETRY)
 
     def try_to_resolve(self) -> bool:
-        """Apply the outcome if it can be learned, or clean up if the job was stopped. Return whether nothing
-        is left to do.
+        """Finish or undo this tree's migration if we can learn whether it was committed, or clean up if the
+        job was stopped. Return whether nothing is left to do.
         """
         if outcome := self.learn_outcome():
             self.apply(outcome)

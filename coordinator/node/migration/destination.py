@@ -34,7 +34,9 @@ class DestinationParticipant(MigrationParticipant):
     _tree: MigrationTarget | None = None
     _stream: PageStreamReceiver | None = None
     _own: Path | None = None
-    """The folder for the new cw-init's status."""
+    """The incarnation's folder in this node's state directory, where the rebuilt tree's cw-init writes
+    status.json.
+    """
     _saved: JobRecord | None = None
 
     def _handlers(self) -> PhaseHandlers:

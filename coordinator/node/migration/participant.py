@@ -1,5 +1,5 @@
-"""What the three roles of a migration have in common: all phases from YIELD, which prepares the commit, to
-the end.
+"""What a migration's source, its destination and a tree that stays on its node have in common: all phases
+from YIELD, which prepares the commit, to the end.
 """
 
 from __future__ import annotations
@@ -55,7 +55,9 @@ class MigrationTooSlowError(CwError):
 
 
 class MigratingTree(Protocol):
-    """The tree as a role holds it: a `MigrationSource`, a `MigrationTarget` or a `PausedPeer`."""
+    """The interface through which a migration's participant controls its tree: a `MigrationSource` on the
+    source, a `MigrationTarget` on the destination, or a `PausedPeer` for a tree that stays.
+    """
 
     def paused_tree(self) -> PausedTree: ...
     def dismiss_guard(self) -> None: ...
@@ -64,16 +66,19 @@ class MigratingTree(Protocol):
 
 
 class MigrationParticipant(Participant):
-    """The base of all roles. If we die before YIELD, the tree's guard undoes our work; after it, the agent's
-    watchdog applies the outcome.
+    """The base class of a migration's source, its destination and a tree that stays. If this worker dies
+    before it has prepared the commit (phase YIELD), the tree's guard undoes its work; after that, the agent
+    finishes or undoes the migration.
     """
 
     _part: MigratingTree | None = None
     _routes: TreeRoutes | None = None
     _source: PreCopyInput
-    """On a destination, from AHEAD on: what its source has reported."""
+    """On a destination, from the pre-copy (phase AHEAD) on: what the source has reported of its tree."""
     _rerouting: RebuildInput | None = None
-    """The route changes that come with REBUILD. A source gets none."""
+    """The changes to this tree's address translation, which the coordinator sends with the phase REBUILD. A
+    source gets none.
+    """
 
     def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
         self._request = request
@@ -91,13 +96,17 @@ class MigrationParticipant(Participant):
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
-        """Return this role's own handlers, which run after the common one of each phase."""
+        """Return, by phase, the functions that only this kind of participant (source, destination or staying
+        tree) runs. Each runs after what all kinds do in that phase.
+        """
 
     def _fail_waits(self, error: Exception) -> None:
         """Make a phase that waits for another node raise `error`. Any thread may call this."""
 
     def _summary(self) -> MigrationCompleteResult:
-        """Return what this role reports in COMPLETE."""
+        """Return the measurements and notes that this participant reports in the migration's last phase,
+        COMPLETE.
+        """
         return {}
 
     def receive_input(self, data: PreCopyInput | RebuildInput) -> None:
@@ -199,7 +208,7 @@ class MigrationParticipant(Participant):
             self._part.end()
 
     def finish(self, *, durable: bool) -> None:
-        """Do nothing: COMPLETE has already cleaned up."""
+        """Do nothing: the migration's last phase, COMPLETE, has already cleaned up."""
 
     def undo(self, error: BaseException | None = None) -> None:
         self.stopped_since = None

@@ -1,5 +1,5 @@
-"""The agent's duties in migrations: answer questions for their outcomes, and finish those whose worker has
-died.
+"""The agent's duties in migrations: tell other nodes whether one was committed or aborted, and finish those
+whose worker has died.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _log = logging.getLogger(__name__)
 
 
 class MigrationWatchdog:
-    """Runs two threads for as long as the agent lives: one answers UDP datagrams, the other finishes
-    abandoned migrations.
+    """Runs two threads for as long as the agent lives: one tells other nodes by UDP whether a migration was
+    committed, the other finishes migrations whose worker has died.
 
-    :param renew: answers the guards of leases, which use the same UDP port.
+    :param renew: answers lease guards' requests for renewal, which use the same UDP port.
     """
 
     def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
@@ -43,7 +43,8 @@ class MigrationWatchdog:
         self._said: set[str] = set()
 
     def start(self, address: str) -> None:
-        """Start both threads.
+        """Start the thread that answers UDP questions, and the one that finishes migrations whose worker has
+        died.
 
         :param address: HOST:PORT of the agent.
         """
@@ -63,8 +64,8 @@ class MigrationWatchdog:
         self._wake.set()
 
     def settle(self, operation: str, proposed: MigrationOutcome | None) -> MigrationOutcome | None:
-        """Record the `proposed` outcome unless the migration has one. Return the outcome that
-        stands, if any.
+        """Record a migration as committed or aborted, as `proposed` says, unless its outcome is already
+        recorded. Return the recorded outcome, if any.
         """
         if proposed is None:
             return self._decisions.outcome(operation)
@@ -73,15 +74,17 @@ class MigrationWatchdog:
         return outcome
 
     def is_prepared(self, operation: str) -> bool:
-        """Return whether a tree of this node is prepared for that migration, and has not yet applied its
-        outcome.
+        """Return whether a tree of this node is still paused for that migration, waiting to be committed or
+        aborted.
         """
         return any(
             (read_json(path) or {}).get("operation") == operation for path in self._files(PREPARED_FILE)
         )
 
     def _files(self, *names: str) -> list[Path]:
-        """Return the files with these names in the jobs' folders. The index lists every job that has one."""
+        """Return the files with these names in the jobs' folders of the state directory. Only jobs in its
+        index are searched, which lists every job that has such a file.
+        """
         stores = tree_stores(self._state_dir).values()
         folders = [store.folder(job) for store in stores for job in store.index.jobs()]
         return [path for name in names for folder in folders if (path := folder / name).exists()]
@@ -161,7 +164,9 @@ class MigrationWatchdog:
 
 
 def _remove_leftover_files(footprint: Path) -> None:
-    """Remove the files that a destination's worker made, if it has died."""
+    """Remove the files that the worker on a migration's destination made for the job, if that worker has
+    died.
+    """
     job = footprint.parent.name
     with suppress(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):
         from cw_snapshot.snapshot.migration.paused_tree import PausedTree  # most agents never need it

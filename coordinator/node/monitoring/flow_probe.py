@@ -17,7 +17,9 @@ from cw_snapshot.coordinator.settings import Settings
 _REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ = 19, 20, 21
 _ON, _OFF_IN_SILENCE = 1, -1
 _QUEUES = (1, 2)
-"""TCP_RECV_QUEUE and TCP_SEND_QUEUE. These and the constants above are from linux/tcp.h."""
+"""The two queues of a socket in TCP repair mode: TCP_RECV_QUEUE and TCP_SEND_QUEUE. This file's TCP constants
+are from linux/tcp.h.
+"""
 _FIRST_SEQUENCE = 1000
 
 
@@ -39,8 +41,8 @@ def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> No
 
 
 def echo(_node: str, _settings: Settings, question: FlowEchoQuestion) -> FlowEchoAnswer:
-    """Answer the topic `flow-echo`: open our end of a connection without a SYN, and echo what
-    arrives on it.
+    """Answer the coordinator's question `flow-echo`: open our end of a TCP connection without a SYN, as a
+    restore does, and echo what arrives on it.
     """
     end = socket.socket(socket.AF_INET6 if ":" in question["own"][0] else socket.AF_INET)
     try:

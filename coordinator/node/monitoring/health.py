@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.settings import Settings
 _HISTORY_SECONDS = 3600.0
 """How long readings are kept."""
 _SENSOR_TIMEOUT = timedelta(seconds=3)
-"""How long a question waits for one kind of sensor."""
+"""How long the agent waits for a reading of the GPUs, or of the NICs, before it answers without it."""
 _HEAT_READINGS = 3
 
 
@@ -59,7 +59,7 @@ class NvmlProcess:
         self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         self._heard = b""
         self.asked: float | None = None
-        """When the unanswered request was sent."""
+        """When the NVML process was sent the request for a reading that it has not answered yet."""
 
     def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
         """Request a reading, and return it; None if it has not come within `limit`."""
@@ -179,5 +179,5 @@ _SENSORS = NodeSensors()
 
 
 def readings(_node: str, _settings: Settings, question: HealthQuestion) -> HealthAnswer:
-    """Answer the topic `health`."""
+    """Answer the coordinator's question `health`: this node's GPU and NIC sensor readings."""
     return _SENSORS.read(question["sensors"], float(question["window"]), float(question["stay"]))

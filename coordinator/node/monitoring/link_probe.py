@@ -1,6 +1,8 @@
-"""A node's part of `network test` (docs/internals/stragglers.md).
+"""A node's part of `cw-snapshot network test`, which measures the rate between nodes' NICs
+(docs/internals/stragglers.md).
 
-The receiver connects, proves the test's key, and counts what arrives by its own clock.
+The receiver connects to the sender, proves that it knows the test's random key, and times what arrives by its
+own clock.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ _tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
 
 
 def nics(_node: str, _settings: Settings, _question: LinkTestQuestion) -> NicsAnswer:
-    """Answer the topic `nics`: this node's NICs that have a global address."""
+    """Answer the coordinator's question `nics`: this node's NICs that have a global address."""
     shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
     found: list[NicJson] = []
     for link in json.loads(shown.stdout.decode(errors="replace")):
@@ -68,8 +70,8 @@ def _speed(nic: str) -> int:
 
 
 def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> LinkListenAnswer:
-    """Answer the topic `link-listen`: listen on the given NICs, and send data to each peer that knows the
-    test's key.
+    """Answer the coordinator's question `link-listen`: listen on the given NICs, and send test data to each
+    peer that knows the random key of this `network test`.
     """
     key, ports, errors, listeners = question["key"], {}, {}, []
     for nic, address in question["nics"].items():
@@ -90,7 +92,7 @@ def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> Lin
 
 
 def close(_node: str, _settings: Settings, question: LinkTestQuestion) -> NoAnswer:
-    """Answer the topic `link-close`: stop listening for a test."""
+    """Answer the coordinator's question `link-close`: close the listeners of one `network test`."""
     _close(question["key"])
     return {}
 
@@ -155,7 +157,9 @@ def _read(peer: socket.socket, count: int, deadline: float) -> bytes:
 
 
 def measure(_node: str, _settings: Settings, question: LinkMeasureQuestion) -> LinkMeasureAnswer:
-    """Answer the topic `link-measure`: receive on all given paths at once, and return their rates."""
+    """Answer the coordinator's question `link-measure`: receive test data from all given senders at once,
+    each over the given NIC, and return the rates.
+    """
     with ThreadPoolExecutor(len(question["paths"])) as pool:
         return {"results": list(pool.map(lambda path: _receive(path, question), question["paths"]))}
 

@@ -19,7 +19,7 @@ class NicCounters(NamedTuple):
     name: str
     up: bool
     losses: int
-    """How often it has lost its carrier. Only differences between readings have a meaning."""
+    """How often the NIC has lost its carrier. Only differences between readings have a meaning."""
     errors: int
 
 
@@ -29,8 +29,8 @@ def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCo
 
     Not from /sys/class/net, which shows the network namespace of whoever mounted it.
 
-    :param before: those of the last reading. They stay while they have no carrier: systemd-networkd and
-        NetworkManager then remove their addresses.
+    :param before: the interfaces of the last reading. They stay listed while they have no carrier:
+        systemd-networkd and NetworkManager then remove their addresses.
     :raises OSError, subprocess.SubprocessError: ip failed.
     """
     words = [tool("ip"), "-json", "-details", "-statistics", "-statistics", "address"]

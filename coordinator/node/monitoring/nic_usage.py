@@ -17,16 +17,19 @@ _LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
     ("bytes", "rtt_us", "failures", "last_event_s"), int
 )
 _STATS = {"nics": [{"nic": str}], "communicators": [{"role": str, "lanes": [_LANE]}]}
-"""The fields we use from a `stats` reply."""
+"""The fields that we use of our NCCL net plugin's reply to `stats`, with their types."""
 _LONGEST_TEXT = 256
 _TREE_SECONDS = 60
 _TREE_BYTES = 64 << 20
-"""The limit for all answers together: a job can have any number of processes."""
+"""The most bytes of net plugin statistics to collect from one tree, which can have any number of
+processes.
+"""
 
 
 def of_processes(root: int) -> list[dict[str, Any]]:
-    """Query each process below a root that uses the plugin. Returns its pid, its rank (or None), and either
-    its control socket's `stats` reply or `silent`, the reason for no reply."""
+    """Ask each process below `root` that uses our NCCL net plugin for its statistics. Returns for each its
+    pid, its rank (or None), and either the plugin's `stats` reply or, under `silent`, why there was none.
+    """
     found = []
     deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
     for member in tree.find(root).members:
@@ -59,7 +62,7 @@ def checked_shape(value: Any, shape: Any) -> Any:
     """Return the parts of an untrusted JSON value that `shape` names, after checking their types.
 
     :raises ValueError: a part is missing or of another type. A missing flag counts as false, because older
-        plugins lack some.
+        releases of our NCCL plugins lack some.
     """
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
@@ -93,15 +96,19 @@ class NicUse:
     lanes: int
     lanes_up: int
     sent: int
-    """Bytes of messages that arrived; what was sent twice counts once. The same holds for `received`."""
+    """Bytes sent on this NIC that reached the peer; what was sent twice counts once, as it does in
+    `received`.
+    """
     received: int
     rtt_us: int
-    """The longest round-trip time of its connections, in microseconds."""
+    """The longest round-trip time of the process's connections on this NIC, in microseconds."""
     failures: int
-    """Connections that were lost so far."""
+    """How many of the process's connections on this NIC were lost so far."""
     last_event: str
     last_event_s: int
-    """Seconds since `last_event`; -1 if there was none."""
+    """Seconds since the latest event, such as a connect or a failure, of a connection on this NIC; -1 if
+    there was none.
+    """
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

@@ -29,13 +29,16 @@ _TREE_BYTES = 3 << 20
 
 
 def of_tree(_node: str, settings: Settings, question: WaitsQuestion) -> WaitsAnswer:
-    """Answer the topic `waits`."""
+    """Answer the coordinator's question `waits`: how long each process of one tree has recently waited in
+    NCCL.
+    """
     record = tree_store(settings.state_dir, question["tree"]).running(question["job"])
     return of_processes(record.root_pid, question["seconds"])
 
 
 def of_processes(root: int, seconds: float) -> WaitsAnswer:
-    """Return the wait times of the last `seconds` for each process below `root` that uses a plugin.
+    """Return how long each process below `root` has waited in NCCL during the last `seconds`, for those that
+    use our profiler or net plugin.
 
     If one of them gives no valid reply, the result holds only the reason (docs/internals/stragglers.md).
     """

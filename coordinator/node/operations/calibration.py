@@ -1,4 +1,5 @@
-"""Measure this machine's speed for predictions, and keep it in the state directory until the next boot.
+"""Measure this machine's speed, to predict the pause of takes, and keep it in the state directory until the
+next boot.
 
 Other load can only slow a measurement, so the best one counts. Measurements repeat, often at first, so one
 from a busy moment is soon replaced.
@@ -20,7 +21,9 @@ _SCHEMA = "cw-snapshot/machine/1"
 _NAMES = tuple(field.name for field in fields(Calibration))
 _FIRST_AGAIN_SECONDS, _LATER = 5.0, 4
 AGAIN_AFTER_SECONDS = 600.0
-"""The longest time between two measurements; the first ones follow each other sooner."""
+"""The longest time between two measurements of this machine's speed; the first ones after boot follow each
+other sooner.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +69,7 @@ def current_calibration(state_dir: Path) -> Calibration:
 
 
 def best(one: Calibration, other: Calibration) -> Calibration:
-    """Combine two calibrations, taking the shorter time of each kind."""
+    """Combine two measurements of this machine's speed, taking the shorter time for each thing measured."""
     return replace(
         one,
         page_seconds=min(one.page_seconds, other.page_seconds),

@@ -41,7 +41,7 @@ def recover_dead_operations(root: int | None = None) -> None:
     Reports harm to other jobs on stderr immediately, because the caller may fail before it prints anything.
 
     :param root: pid of the root of the tree that is to be taken.
-    :raises JobHarmedError: that one may have been harmed.
+    :raises JobHarmedError: that tree may have been harmed.
     """
     for folder in abandoned_folders():
         roots = roots_of(folder)
@@ -79,7 +79,9 @@ def find_leftovers() -> list[Leftover]:
 
 
 def _abandoned(shadow: int) -> bool:
-    """Return whether a shadow process is abandoned. One that is in use is traced by its cw-keeper."""
+    """Return whether a shadow was left behind by a dead take. One that is in use is traced by cw-keeper, the
+    helper process that holds it stopped.
+    """
     try:
         status = procfs.status(shadow)
         if status["State"][0] in "ZX" or status["TracerPid"] != "0":

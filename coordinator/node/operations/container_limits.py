@@ -25,8 +25,8 @@ _OUR_TASKS = 2
 """The tasks that we add to the container: criu and cw-init."""
 _OUR_BYTES = 2 * _MIB
 _PROCESS_BYTES = 256 << 10
-"""Kernel memory for each process. Like `_OUR_BYTES` for criu it is a lower bound, so that nothing is refused
-that may fit.
+"""The kernel memory that each restored process is assumed to need. Like the allowance for criu, it is a lower
+bound, so that no restore is refused that may fit.
 """
 
 
@@ -66,7 +66,7 @@ class ContainerLimits:
         self._tasks = cgroups.pids_of([pid])
 
     def check(self, streams: Mapping[str, ManifestStream], metadata: Mapping[str, Any]) -> None:
-        """Check the tree's needs against the limits.
+        """Check that the container's memory and pids limits leave room for the tree to be restored.
 
         :raises ContainerTooSmallError: the tree can't fit.
         """

@@ -16,12 +16,15 @@ from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 class GpuTakeParticipant(TakeParticipant):
     """A :class:`TakeParticipant` that moves GPU memory to the host before the usual phases.
 
-    The tree is paused from the lock onward, and its node waits for others that may have more to copy.
+    The tree is paused from the moment that the driver locks its GPUs, also while it waits for other nodes
+    that have more GPU memory to copy.
     """
 
     _kind = GpuTreeTake
     _preflight_result: PreflightResult
-    """The result of preflight, which runs in PLAN and is reported in OPEN."""
+    """The result of preflight. It runs before the GPUs are locked (phase PLAN), and is reported later, when
+    criu starts (phase OPEN).
+    """
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {

@@ -87,9 +87,11 @@ class NcclLostError(CwError):
 
 
 class NcclTakeParticipant(GpuTakeParticipant):
-    """Destroys the communicators before the GPU lock and recreates them afterwards, also after a failure.
+    """Takes one tree whose ranks use NCCL: it has them destroy their communicators before the driver locks
+    the GPUs, and recreate them afterwards, also after a failure.
 
-    If we die, the frozen ranks stop waiting for us after a while, and recreate them by themselves.
+    If this worker dies, the ranks stop waiting for it after a while, and recreate the communicators by
+    themselves.
     """
 
     def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:

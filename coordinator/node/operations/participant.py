@@ -38,18 +38,22 @@ class OperationContext:
     op: Operation | None = None
     """The operation's record, in whose folder logs are kept. A dry run has none."""
     name: str = ""
-    """Name of the work folder; unique on this machine."""
+    """The name of the folder for this participant's temporary files; unique on this machine."""
     stage: Callable[[str], None] = lambda _: None
     """Shows the user which stage is starting. Never called in the pause."""
     begun: float = field(default_factory=time.monotonic)
     confer: Callable[[QuiesceReport], QuiesceReply] | None = None
-    """Sends a report for a round with all other participants and returns the reply; raises if none will come.
-    None if there is no agent.
+    """Sends this participant's report in one round of the search for a quiesce point, and returns the
+    coordinator's reply; raises if none will come. None if there is no agent.
     """
     behind: Callable[[], WriteBehindBackend] | None = None
-    """For a take into the cache: returns the backend of `repository`, which uploads in the background."""
+    """For a take into this node's cache: returns the storage backend that writes to the cache, and uploads to
+    the store in the background.
+    """
     source_bytes: Mapping[str, int] | None = None
-    """For a restore from caches: what `repository` has read so far, by source."""
+    """For a restore from the agents' caches: the bytes read so far from each source, which is a cache or the
+    store.
+    """
 
     @property
     def guard_log(self) -> Path:
@@ -69,10 +73,12 @@ class Participant(ABC):
     stopped_since: float | None = None
     """CLOCK_MONOTONIC at which the tree began to wait for the other trees; None while it does not wait."""
     pause_limit = 0.0
-    """Seconds after `stopped_since` at which a worker undoes the operation by itself."""
+    """The most seconds that the tree may wait, stopped, for the other trees. Then its worker undoes the
+    operation by itself.
+    """
     aborted = False
-    """True once the coordinator has sent ABORT. This participant has then received every phase that any other
-    has.
+    """True once the coordinator has sent ABORT. Since that comes last, no other participant can have been
+    told to run a phase that this one has missed.
     """
 
     @abstractmethod
@@ -90,8 +96,8 @@ class Participant(ABC):
     def finish_undo(self) -> None:  # noqa: B027
         """Do the part of :meth:`undo` that waits for other participants. Raises if the job was harmed.
 
-        A worker calls this after it has sent its vote, since the others would otherwise not know that they
-        must undo too.
+        A worker calls this after it has reported its failure to the coordinator, since the others would
+        otherwise not know that they must undo too.
         """
 
     def receive_input(self, data: Any) -> None:  # noqa: B027
@@ -106,5 +112,7 @@ class Participant(ABC):
         """
 
     def settle(self) -> None:
-        """Wait for the outcome of a prepared migration, and apply it."""
+        """Wait to learn whether the migration for which this tree is paused was committed or aborted, and
+        resume or discard the tree accordingly.
+        """
         raise NotImplementedError

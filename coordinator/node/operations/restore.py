@@ -62,7 +62,7 @@ from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
 _MEMORY_PARTS = 4
-"""Prefetched pages may use the available memory divided by this."""
+"""The pages that a restore fetches ahead of need may use the available memory divided by this."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -86,7 +86,7 @@ class NcclNotRestoredError(CwError):
 
 
 class RestoreParticipant(Participant):
-    """Restores one tree. Until COMPLETE, the tree dies with this process."""
+    """Restores one tree. Until the last phase, COMPLETE, the tree dies with this process."""
 
     def __init__(self, request: NodeRestoreRequest, context: OperationContext) -> None:
         self._request = request
@@ -194,7 +194,9 @@ class RestoreParticipant(Participant):
         }
 
     def _start_prefetch(self, reader: TreeReader) -> None:
-        """Start decoding pages in the background. The phases before PAGES mostly keep only one core busy."""
+        """Start fetching and decompressing pages in the background, since the phases before they are written
+        into the processes mostly keep only one core busy.
+        """
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
         self._prefetcher = reader.prefetch(
             [name for name in reader.streams if name.startswith("pages/")],
@@ -356,7 +358,7 @@ class RestoreParticipant(Participant):
             ]
 
     def finish(self, *, durable: bool) -> None:
-        """Do nothing: COMPLETE has already cleaned up."""
+        """Do nothing: the restore's last phase, COMPLETE, has already cleaned up."""
 
     def undo(self, error: BaseException | None = None) -> None:
         """Kill the half-restored tree."""

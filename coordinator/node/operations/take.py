@@ -89,8 +89,8 @@ class TakeParticipant(Participant):
         self._criu_died = False
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self._unheld: list[InTransitEnd] = []
-        """TCP connection ends that other trees' dumps have left out, and whose other end this tree
-        may hold.
+        """TCP connection ends in other trees that criu could not dump, since no descriptor holds them (not
+        yet accepted, or closed), and whose other end this tree may hold.
         """
         self.report = TreeTakeReport(request.job)
 
@@ -163,7 +163,9 @@ class TakeParticipant(Participant):
         return node, predicted
 
     def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
-        """Return the findings that count for this kind of take."""
+        """Return the preflight findings that apply to this take: here, all. A subclass drops those that
+        destroying the NCCL communicators will resolve.
+        """
         return findings
 
     def plan(self) -> TreeReportJson:
@@ -256,8 +258,8 @@ class TakeParticipant(Participant):
         return {"without_shadow": node.without_shadow}
 
     def _store_in_pause(self, budget: ShadowBudget) -> None:
-        """Store pages until the shadows fit. This is part of SHADOW, so the other nodes wait, and every
-        deadline of the pause applies.
+        """Store pages while the job is still paused, until the shadows fit into the memory that is left. This
+        is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
         """
         assert self._upload is not None
         node, begun = self._tree_take, time.monotonic()

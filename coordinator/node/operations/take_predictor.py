@@ -1,4 +1,4 @@
-"""Predict a take's pause and cost from the tree's size, this machine's calibration and earlier takes."""
+"""Predict a take's pause and cost from the tree's size, this machine's measured speed and earlier takes."""
 
 from __future__ import annotations
 
@@ -18,11 +18,15 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 _HEADROOM_PARTS = 4
-"""A collapse may use 1/N of the available memory, because the shadows need some too."""
+"""Merging a job's small pages into huge pages may use the available memory divided by this, because the
+shadows need some too.
+"""
 
 
 class TakePredictor:
-    """Predicts takes of one job. The calibration and the history are loaded once."""
+    """Predicts the pause and cost of one job's takes. This machine's measured speed and the records of
+    earlier takes are loaded once.
+    """
 
     def __init__(self, job: str, settings: Settings) -> None:
         self._pace = calibration.current_calibration(settings.state_dir)
@@ -38,12 +42,14 @@ class TakePredictor:
         return predict(facts, self._pace, self.rates, spent_seconds)
 
     def after_collapse(self, now: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
-        """Return what a take would cost if all these ranges were huge pages."""
+        """Return what a take would cost if all these ranges of the job's memory were merged into
+        huge pages.
+        """
         return self.predict(collapsed(now.facts, candidates))
 
     def planned_collapse(self, tree: Tree, now: Prediction) -> CollapseReport:
-        """Return the most that `--collapse` could gain. The real gain may be less, since the job may forbid
-        huge pages.
+        """Return the most by which merging the job's small pages into huge pages (`--collapse`) could shorten
+        the pause. The real gain may be less, since the job may forbid huge pages.
         """
         candidates = collapse.find(tree)
         return CollapseReport(

@@ -16,11 +16,13 @@ from cw_snapshot.storage.write.writer import WriteStats
 
 @dataclass(frozen=True, slots=True)
 class CollapseReport:
-    """What `--collapse` did or would do, and the gain."""
+    """What `take --collapse` did or would do to merge the job's small pages into huge pages, and how much
+    that shortens the pause.
+    """
 
     collapse: CollapseResult
     pause_before: float
-    """The predicted pause without the collapse, in seconds."""
+    """The predicted pause in seconds, if the job's small pages are not merged into huge pages."""
     pause_after: float
 
     def to_json(self) -> dict[str, Any]:
@@ -57,7 +59,9 @@ class TreeTakeReport:
     stopped_job: bool = False
 
     def compared(self) -> dict[str, dict[str, float | None]]:
-        """Return predicted and actual values side by side. Upper bounds use `at_most`."""
+        """Return the take's predicted and measured figures side by side. A prediction that is only an upper
+        bound has the key `at_most`.
+        """
         p = self.predicted
         if p is None:
             return {}

@@ -34,11 +34,15 @@ from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _MEMORY_PARTS = 4
-"""Buffers get the available memory divided by this."""
+"""The buffers for storing pages may use the available memory divided by this."""
 _LEAST_MEMORY = 512 << 20
-"""The minimum size of the buffers on a machine."""
+"""The least memory, in bytes, that takes get for their upload buffers, however little the machine has
+available.
+"""
 _LEAST_IN_GROUP = 128 << 20
-"""The minimum size of the buffers where our own cgroup is short of memory: what one writer needs."""
+"""The least memory, in bytes, that takes get for their upload buffers when our own cgroup is short of memory.
+It is what storing one tree needs.
+"""
 
 
 def _budgets() -> dict[str, int]:
@@ -56,8 +60,10 @@ def default_memory() -> int:
 
 
 def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
-    """Split memory for reading trees and storing them again. Returns the writer's settings and the reader's
-    budget for repeated chunks, which is half of what the writer can spare."""
+    """Split the memory limit between reading a snapshot's trees and storing them again. Returns the settings
+    for the writer, and the reader's budget for keeping chunks that it will need again: half of what the
+    writer can spare.
+    """
     memory = settings.limit_memory or default_memory()
     kept = max(0, memory - _LEAST_MEMORY) // 2
     return replace(settings, limit_memory=memory - kept), ReadAheadLimits(kept=kept)
@@ -122,7 +128,8 @@ class TreeUpload:
         """Bytes to store, as far as they are known."""
 
     def store_until_shadows_fit(self, budget: ShadowBudget, deadline: float) -> None:
-        """Store pages while the job is still paused, until the rest of the shadows fits the budget.
+        """Store pages while the job is still paused, until what the shadows still hold fits into the memory
+        that `budget` allows them.
 
         :param deadline: CLOCK_MONOTONIC at which the pause must be over.
         :raises ShadowsDoNotFitError: the deadline has passed.
@@ -176,11 +183,12 @@ class TreeUpload:
 
 
 def read_offsets(sizes: Sequence[int], tree: int) -> list[float]:
-    """Return where the reading of each stream begins, as a fraction of its size.
+    """Return where to begin reading each stream (a process's memory, or a file of the snapshot), as a
+    fraction of its size.
 
-    The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one
-    claims, compresses and stores everything. So rank r begins at the r-th of 0, 1/2, 1/4, 3/4, 1/8, …:
-    however many ranks there are, these offsets are evenly spread.
+    The ranks of a data-parallel job hold the same tensors. When all are read from the front, the first one's
+    reader compresses and stores every chunk, and the others only find duplicates. So rank r begins at the
+    r-th of 0, 1/2, 1/4, 3/4, 1/8, …: however many ranks there are, these offsets are evenly spread.
 
     :param sizes: bytes of each stream; those of at least half the largest size count as ranks.
     :param tree: number of the tree; the others are assumed to have as many ranks.

@@ -17,14 +17,16 @@ from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections
 
 
 class PhaseFindings(TypedDict):
-    """Every participant adds this to its result of every phase."""
+    """The findings and notes that every participant of a migration adds to its result of every phase."""
 
     findings: list[FindingJson]
     notes: NotRequired[list[str]]
 
 
 class OutlineJson(TypedDict):
-    """The fields that the coordinator reads of a tree's requirements, which its destination checks."""
+    """A migrating tree's memory size and sockets: the part that the coordinator reads of what the tree
+    requires of its destination.
+    """
 
     bytes: int
     sockets: list[SocketJson]
@@ -74,7 +76,9 @@ class MigrationCompleteResult(TreeFigures, total=False):
 
 @final
 class PreCopyInput(SourcePlanResult):
-    """Sent to a destination with AHEAD: its source's result of PLAN."""
+    """What a migration's destination is sent when the pre-copy (phase AHEAD) begins: the source's description
+    of its tree.
+    """
 
     node: NotRequired[str]
     """The destination's own name in the cluster."""
@@ -82,11 +86,15 @@ class PreCopyInput(SourcePlanResult):
 
 @final
 class RebuildInput(TypedDict):
-    """Sent to destinations and staying trees with REBUILD."""
+    """The changes to address translation that a migration's destinations, and the trees that stay, are sent
+    with the phase REBUILD.
+    """
 
     routes: RouteChanges
     unheld: NotRequired[list[Any]]
-    """Connection ends that the dumps have left out; each is an `InTransitEnd` as a list."""
+    """TCP connection ends that criu could not dump, since no descriptor holds them (not yet accepted, or
+    closed); each is an `InTransitEnd` as a list.
+    """
 
 
 # The first three are the results of sources only.
@@ -98,5 +106,7 @@ COMPLETE: PhaseKey[MigrationCompleteResult] = PhaseKey(Phase.COMPLETE)
 
 
 def findings_of(phase: Phase) -> PhaseKey[PhaseFindings]:
-    """Return the key for the part that the results of all phases have."""
+    """Return the typed key with which to read the findings and notes from the participants' results of any
+    phase of a migration.
+    """
     return PhaseKey(phase)

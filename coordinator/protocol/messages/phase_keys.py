@@ -8,8 +8,9 @@ from typing import Generic, TypeVar
 from cw_snapshot.coordinator.protocol.barrier import Phase
 
 JsonObject = Mapping[str, object]
-"""A message while the transport carries it. Every declared message fits it, and nothing can be read from
-it without saying which message it is."""
+"""The type of any JSON message between the coordinator and a participant while it is in transit. Every
+declared message type fits it, and mypy lets nothing be read from it until it is cast to one of them.
+"""
 PhaseHandler = Callable[[], JsonObject | None]
 """Runs one phase on a node. None stands for an empty result."""
 
@@ -23,5 +24,7 @@ class PhaseKey(Generic[ResultT]):
         self.phase = phase
 
     def run_by(self, handler: Callable[[], ResultT]) -> dict[Phase, PhaseHandler]:
-        """Return the entry for a participant's table of handlers; mypy checks the handler's result."""
+        """Return `{phase: handler}`, for a participant's table of the function that runs each phase; mypy
+        checks that the handler returns this phase's type of result.
+        """
         return {self.phase: handler}

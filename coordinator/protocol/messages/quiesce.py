@@ -8,20 +8,24 @@ from typing import Literal, NotRequired, TypedDict
 
 
 class QuiesceStep(StrEnum):
-    """What all nodes do next. The first three steps choose the NICs; the others search for the point."""
+    """What all nodes do next on the way to a quiesce point. PROBE, BIND and REFUSE belong to choosing the
+    NICs for NCCL's new communicators; the others to the search for the point.
+    """
 
     PROBE = "probe"
     BIND = "bind"
     REFUSE = "refuse"
 
     TARGET = "target"
-    """Let the ranks run until they reach their targets."""
+    """Let each rank run until it has made as many NCCL calls as the rank that is furthest ahead."""
     RETRY = "retry"
-    """Thaw, let the job run for a moment, and freeze again."""
+    """Let the ranks make NCCL calls freely for a moment, then hold the calls back again for a new try."""
     PREPARE = "prepare"
-    """Have rank 0 of each communicator make a new unique id."""
+    """Have rank 0 of each NCCL communicator make the ncclUniqueId with which it will be recreated."""
     ARM = "arm"
-    """The point is reached: give all ranks the ids with which they can recreate their communicators."""
+    """The quiesce point is reached: give all ranks the ncclUniqueIds with which they can recreate their
+    communicators.
+    """
     FAIL = "fail"
 
 
@@ -30,11 +34,15 @@ class CommunicatorStatus(TypedDict):
     rank: int
     size: int
     fresh: NotRequired[str]
-    """On rank 0, after PREPARE: the new unique id."""
+    """The ncclUniqueId with which the communicator will be recreated. Only its rank 0 reports one, after the
+    step PREPARE.
+    """
 
 
 class RankStatus(TypedDict):
-    """The fields that the coordinator reads of a process's status (docs/internals/nccl-library.md)."""
+    """One process's NCCL communicators and call counts: the fields that the coordinator reads of what our
+    preloaded library reports (docs/internals/nccl-library.md).
+    """
 
     pid: int
     busy: bool
@@ -42,50 +50,66 @@ class RankStatus(TypedDict):
     comms: list[CommunicatorStatus]
     counts: dict[str, int]
     connects: NotRequired[bool]
-    """Its library can connect the peers of a new communicator at once."""
+    """Our library in this process is new enough to connect the ranks of a recreated NCCL communicator at
+    once, rather than in the first call that needs it.
+    """
 
 
 class RankGroupJson(TypedDict):
-    """The ranks of one tree that have one network namespace and bootstrap address."""
+    """The ranks of one tree that share a network namespace and the address over which NCCL sets up
+    communicators. Their NICs are tested together before a take.
+    """
 
     comms: list[str]
     address: str
     listeners: Mapping[str, tuple[str, int]]
-    """The address and port of a test listener, by NIC."""
+    """For each NIC, the address and port at which other nodes can test that they reach these ranks."""
     token: str
-    """What its listeners send to identify themselves."""
+    """The text that this group's test listeners send, so that a node that connects knows it has reached the
+    right ranks.
+    """
     binds: bool
-    """Its ranks can be told to use another NIC."""
+    """Our library in these ranks is new enough to recreate their NCCL communicators over another NIC."""
 
 
 class QuiesceReport(TypedDict, total=False):
-    """A node's report in one round."""
+    """A node's report to the coordinator in one round of choosing NICs or searching for a quiesce point."""
 
     statuses: list[RankStatus]
     sites: list[RankGroupJson]
-    """In the first round, unless the agent is too old to test its NICs."""
+    """The node's ranks, grouped by network namespace and NCCL bootstrap address, with listeners for testing
+    their NICs. Only in the first report, and not from an agent that is too old for that test.
+    """
     reached: list[list[str]]
-    """After PROBE: for each rank group, the NICs over which it has reached the next one."""
+    """The result of the NIC test (step PROBE): for each of the node's groups of ranks, the NICs over which it
+    has reached the group that it was told to connect to.
+    """
 
 
 ProbeTargets = dict[str, tuple[str, int, str]]
-"""The address, port and token of the listener to connect to, by NIC."""
+"""For each NIC to test, the address and port of the listener to connect to, and the text with which that must
+identify itself.
+"""
 
 
 class ProbeReply(TypedDict):
     step: Literal[QuiesceStep.PROBE]
     values: list[ProbeTargets]
-    """One for each rank group."""
+    """For each of the node's groups of ranks, the listeners to connect to in order to test its NICs."""
 
 
 class BindReply(TypedDict):
     step: Literal[QuiesceStep.BIND]
     values: list[str]
-    """The NIC that each rank group is to use."""
+    """For each of the node's groups of ranks, the NIC over which it is to recreate its NCCL communicators."""
     avoided: NotRequired[list[str]]
-    """Describes the failed paths. Only one node gets this and `unchecked`, and warns for all."""
+    """Describes the test connections that failed, so that another NIC was chosen. Only one node gets this,
+    and warns for all.
+    """
     unchecked: NotRequired[list[str]]
-    """The participants whose agents are too old to test their NICs."""
+    """The participants whose agents are too old to test their NICs. Only one node gets this, and warns for
+    all.
+    """
 
 
 RankStep = Literal[QuiesceStep.TARGET, QuiesceStep.RETRY, QuiesceStep.PREPARE, QuiesceStep.ARM]
@@ -94,7 +118,9 @@ RankStep = Literal[QuiesceStep.TARGET, QuiesceStep.RETRY, QuiesceStep.PREPARE, Q
 class RankReply(TypedDict):
     step: RankStep
     values: Sequence[Mapping[str, int | str]]
-    """The step's arguments for each process."""
+    """For each of the node's processes, its arguments for the next step towards the quiesce point: the NCCL
+    call counts to reach, or the ids of its new communicators.
+    """
 
 
 class FailureReply(TypedDict):

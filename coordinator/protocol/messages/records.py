@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.lease_rules import Lease
 
 FindingJson = dict[str, Any]
-"""Written by `Finding.to_json`, and read by `Finding.from_json`."""
+"""A preflight finding as JSON, written by `Finding.to_json` and read by `Finding.from_json`."""
 SocketJson = dict[str, Any]
 """One socket, as snapshot/metadata/describe.py lists it."""
 

@@ -11,14 +11,18 @@ from cw_snapshot.coordinator.protocol.messages.records import FindingJson, JobRe
 
 
 class StartChecks(TypedDict, total=False):
-    """The coordinator's findings about the job as a whole, and its setting `strict_start`."""
+    """The coordinator's findings about what would make later takes of the restored job fail, and whether any
+    such finding refuses the restore (its setting `strict_start`).
+    """
 
     findings: list[FindingJson]
     strict: bool
 
 
 class RestoreRecord(JobRecordJson, total=False):
-    """A tree's record at the take, plus later additions to the request: old agents accept any key here."""
+    """A tree's record as it was at the take, sent with a restore request. Newer fields of the request travel
+    in it too, because old agents accept any key here.
+    """
 
     start: StartChecks
     outside: Sequence[Sequence[int]]
@@ -26,11 +30,11 @@ class RestoreRecord(JobRecordJson, total=False):
 
 
 class FetchInput(TypedDict):
-    """Sent with FETCH if the restored job gets a lease."""
+    """The restored job's lease, if it gets one. It is sent to each participant with the phase FETCH."""
 
     lease: LeaseJson
     node: str
-    """The receiver's name in the cluster."""
+    """The name in the cluster of the node that receives this message."""
 
 
 class RestorePlanResult(TypedDict):
@@ -43,19 +47,21 @@ class RestorePlanResult(TypedDict):
     findings: list[FindingJson]
     start_findings: NotRequired[list[FindingJson]]
     files: list[dict[str, Any]]
-    """The decision on each file that can't be used as it is."""
+    """What the restore would do about each of the job's files that can't be used as it now is on disk."""
 
 
 class RestorePagesResult(TypedDict):
     poured_bytes: int
     """Bytes of pages written into the processes."""
     source_bytes: NotRequired[dict[str, int]]
-    """For a restore from caches: the bytes read from each source."""
+    """For a restore from the agents' caches: the bytes read from each source, which is a cache or
+    the store.
+    """
 
 
 class RestoreGoResult(TypedDict):
     pid: int
-    """The tree's root, as its node sees it."""
+    """The pid of the restored tree's root process, in its node's pid namespace."""
     log_begin: NotRequired[int]
     """The offset in the log at which this incarnation's output begins."""
 
@@ -68,7 +74,7 @@ class RestoreCompleteResult(TypedDict):
 
 
 class RestoredTree(TypedDict, total=False):
-    """The results above in one object, as far as a tree's restore got."""
+    """The results of all phases of one tree's restore in one object, as far as the restore got."""
 
     owner: int
     uids: list[int]

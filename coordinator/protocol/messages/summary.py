@@ -36,7 +36,9 @@ class TakeSummary(TypedDict, total=False):
 
 
 class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
-    """A commit's summary. It inherits `job` (on one machine), `cluster_job`, and a container's `owner`."""
+    """What a snapshot's commit says about the job and its take. The base class adds the job's record (`job`
+    on one machine, `cluster_job` in a cluster) and a container's `owner`.
+    """
 
     take: TakeSummary
     processes: int
@@ -44,14 +46,16 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
     """The container of each tree."""
     # In a cluster:
     interfaces: dict[str, dict[str, list[str]]]
-    """Each node's addresses by interface, without the management interfaces."""
+    """Each node's addresses by interface, without the management interfaces (those named mgmt*)."""
     management: dict[str, dict[str, list[str]]]
-    """The same for the management interfaces."""
+    """Each node's addresses on its management interfaces (those named mgmt*), by interface."""
     records: list[JobRecordJson | None]
-    """The record of each tree."""
+    """Each tree's record in its node's state directory, as it was at the take."""
     # On one machine:
     original: ProcessIdentity
-    """The root process that was taken, without `space`: 0.1.0 fails on a field that it does not know."""
+    """The identity of the root process that was taken. Its pid namespace (`space`) is left out, because
+    release 0.1.0 fails on a field that it does not know.
+    """
     original_space: int
 
 

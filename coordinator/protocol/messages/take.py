@@ -30,7 +30,9 @@ class PredictionJson(TypedDict):
 
 
 class TreeReportJson(TypedDict):
-    """A `TreeTakeReport`, which explains the fields. It is also the result of a dry run."""
+    """The predictions and measurements of one tree's take: a `TreeTakeReport` as JSON, which explains the
+    fields. It is also the result of a dry run.
+    """
 
     job: str
     snapshot: str
@@ -61,16 +63,20 @@ class PreflightResult(TypedDict):
     findings: list[FindingJson]
     processes: int
     record: JobRecordJson | None
-    """None for a tree that we did not start."""
+    """The tree's record in its node's state directory; None for a tree that cw-snapshot did not start."""
     original: ProcessIdentity
     """The tree's root process. A restore checks whether it still lives."""
 
 
 class ShadowInput(TypedDict, total=False):
-    """Sent with SHADOW to a tree that may hold the other end of a connection that a dump has left out."""
+    """Sent with the phase SHADOW to a tree that may be connected to a TCP socket that criu could not dump,
+    since no descriptor holds it (not yet accepted, or closed).
+    """
 
     unheld: list[Any]
-    """Those connection ends; each is an `InTransitEnd` as a list."""
+    """TCP connection ends that criu could not dump, since no descriptor holds them, and whose other end this
+    tree may hold; each is an `InTransitEnd` as a list.
+    """
 
 
 class ShadowResult(TypedDict):
@@ -79,10 +85,14 @@ class ShadowResult(TypedDict):
 
 
 class ResumeResult(TypedDict, total=False):
-    """The end of a tree's pause. Of GO, RELEASE and UP, the last one with a result counts."""
+    """What a node reports when its tree's pause ends. Up to three phases return one: GO, and with GPUs
+    RELEASE and UP. The last one counts.
+    """
 
     times: dict[str, float]
-    """Seconds after the tree's stop at which it reached each point of the pause; `went` is its end."""
+    """Seconds after the tree's stop at which it reached each point of the pause; the key `went` is the end of
+    the pause.
+    """
     notes: list[str]
 
 
@@ -111,7 +121,9 @@ class TakenTree(PreflightResult, StoredPages):
 
 
 PLAN: PhaseKey[TreeReportJson] = PhaseKey(Phase.PLAN)
-"""Of a dry run. In a take with GPUs, PLAN has no result."""
+"""The phase PLAN of a take's dry run, with the type of its result. In a real take with GPUs, that phase has
+no result.
+"""
 OPEN: PhaseKey[PreflightResult] = PhaseKey(Phase.OPEN)
 SKELETON: PhaseKey[DumpedConnections] = PhaseKey(Phase.SKELETON)
 SHADOW: PhaseKey[ShadowResult] = PhaseKey(Phase.SHADOW)

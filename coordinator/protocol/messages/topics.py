@@ -1,4 +1,5 @@
-"""The topics of an agent's `Ask` call, each with the types of its question and its answer.
+"""The kinds of question (topics) that the coordinator can put to an agent by the gRPC method `Ask`, each with
+the types of its question and its answer.
 
 To add one, declare it here, and give it a handler in coordinator/node/topics.py. An older agent answers it
 with the error `unknown-topic`.
@@ -18,14 +19,20 @@ if TYPE_CHECKING:
 QuestionT = TypeVar("QuestionT", bound=JsonObject)
 AnswerT = TypeVar("AnswerT", bound=JsonObject)
 TopicHandler = Callable[[str, "Settings", QuestionT], AnswerT]
-"""Gets the node's name, its settings and the question. It runs in one of the agent's threads."""
+"""An agent's function that answers one kind of question from the coordinator. It gets the node's name, its
+settings and the question, and runs in one of the agent's threads.
+"""
 
 
 class Topic(str, Generic[QuestionT, AnswerT]):
-    """A topic's name on the wire, with the types of its question and its answer."""
+    """The name of one kind of question from the coordinator to an agent, with the types of the question and
+    its answer.
+    """
 
     def answered_by(self, handler: TopicHandler[QuestionT, AnswerT]) -> TopicHandler[Any, JsonObject]:
-        """Return the handler for the agent to call with parsed JSON; mypy checks that it fits this topic."""
+        """Return `handler` unchanged, typed so that the agent can call it with parsed JSON; mypy checks that
+        it fits this topic's question and answer.
+        """
         return handler
 
 
@@ -64,12 +71,12 @@ class TreeStateJson(TypedDict):
     tree: int
     incarnation: int
     state: str
-    """`running`, `ended` or `lost`."""
+    """The tree's state: `running`, `ended`, or `lost` if it is gone without a record of how it ended."""
     exit_code: int | None
     started: str
     restored_from: str
     quiet_for: float | None
-    """Seconds since it last wrote to its log."""
+    """Seconds since the tree last wrote to its log."""
 
 
 class TreesAnswer(TypedDict):
@@ -80,7 +87,7 @@ class TreesAnswer(TypedDict):
 
 class RemoveQuestion(JobQuestion):
     who: NotRequired[dict[str, Any]]
-    """The caller. The agent sets this itself."""
+    """Who asks to remove the job's records. The agent fills this in itself."""
 
 
 class RemoveAnswer(TypedDict):
@@ -98,22 +105,30 @@ REMOVE: Topic[RemoveQuestion, RemoveAnswer] = Topic("remove")
 class GuardQuestion(TypedDict):
     lease: LeaseJson
     new: bool
-    """The tree has just been started, so it is no error if it has ended already."""
+    """The tree that is to get a lease guard has just been started, so it is no error if it has
+    ended already.
+    """
     tree: int
 
 
 class LeaseChange(TypedDict, total=False):
-    """At most one change to a witness's state. Without any, the question only reads."""
+    """A change that the coordinator asks a witness to make to its state of a job's leases. At most one is
+    given; with none, the state is only read.
+    """
 
     admit: LeaseJson
     gone: list[str]
-    """With `admit`: the guards whose trees are known to have ended."""
+    """Sent with a new lease (`admit`): the guards of earlier leases whose trees are known to have ended, so
+    that the witness need not wait for them to run out.
+    """
     fence: int
-    """Stop renewing all leases up to this serial."""
+    """Stop renewing the job's leases whose serial number is this or lower."""
     withdraw: int
     """Forget the lease with this serial."""
     void: int
-    """If present: the job begins without a lease."""
+    """If present: the job begins a new incarnation without a lease, so its earlier leases no longer prove
+    that it is dead.
+    """
 
 
 class LeaseQuestion(JobQuestion, LeaseChange):
@@ -122,11 +137,13 @@ class LeaseQuestion(JobQuestion, LeaseChange):
 
 class LeaseAnswer(TypedDict):
     book: dict[str, Any]
-    """The witness's `LeaseState` after the change; `lease_state_of` reads it."""
+    """What the witness knows of the job's leases, after any requested change: a `LeaseState` as JSON, which
+    `lease_state_of` reads.
+    """
     silence: dict[str, float]
-    """Seconds since each guard's last renewal."""
+    """For each lease guard, the seconds since this witness last renewed its lease."""
     ages: list[float]
-    """Seconds since the witness learned of each lease in `book`."""
+    """Seconds since the witness learned of each of the job's leases, oldest lease first."""
 
 
 GUARD: Topic[GuardQuestion, NoAnswer] = Topic("guard")
@@ -136,7 +153,7 @@ LEASE: Topic[LeaseQuestion, LeaseAnswer] = Topic("lease")
 
 
 class CacheLook(TypedDict):
-    """List the entries of a job, or of all jobs."""
+    """Asks an agent to list the takes in its cache: those of one job, or of all jobs."""
 
     step: Literal["look"]
     job: str | None
@@ -151,28 +168,34 @@ class CachePut(CacheEntryQuestion):
     step: Literal["put"]
     name: str
     data: str
-    """The object, in base64."""
+    """The repository object to store in the node's cache, in base64."""
 
 
 class CacheFill(CacheEntryQuestion):
     step: Literal["fill"]
     store: str
     where: dict[str, Any]
-    """The objects to fetch and who has them, as a `CacheLocations`."""
+    """The repository objects to fetch into the node's cache, and which nodes have them: a `CacheLocations` as
+    JSON.
+    """
 
 
 class CachePinning(CacheEntryQuestion):
     step: Literal["pin"]
     pin: dict[str, Any]
-    """From `CachePin.to_json`."""
+    """The description of the cached snapshot (`CachePin.to_json`). Storing it marks the cache entry as
+    complete, and protects it from eviction.
+    """
     names: list[str]
-    """The objects that the entry must have."""
+    """The repository objects that the cache entry must hold before it is protected from eviction."""
     partner: bool
-    """The node runs no tree of the job, and only keeps the second copy."""
+    """The node runs no tree of the job, and only keeps the second copy of another node's cached data."""
 
 
 class CacheChanges(TypedDict, total=False):
-    """The names of the entries to remove, and of those to flag."""
+    """The names of a job's entries in a node's cache to remove, and of those to mark as durable or as
+    superseded.
+    """
 
     remove: list[str]
     durable: list[str]
@@ -186,20 +209,24 @@ class CacheSettle(JobQuestion, CacheChanges):
 class CacheEntryJson(TypedDict):
     name: str
     pin: Any
-    """For `CachePin.from_json`; None if the entry has no pin."""
+    """The description of the cached snapshot, for `CachePin.from_json`; None unless the entry is complete and
+    protected from eviction.
+    """
     flags: list[str]
     busy: bool
     objects: dict[str, int]
-    """Sizes in bytes, by name."""
+    """The size in bytes of each repository object in this cache entry, by name."""
 
 
 class CacheAnswer(TypedDict, total=False):
-    """The answer to `look`. It is empty for the other steps, and from a node without a cache."""
+    """An agent's answer when asked to list its cache (`look`). It is empty for other requests to the cache,
+    and from a node without one.
+    """
 
     limit: int
     """The size of the cache in bytes."""
     port: int
-    """Other nodes read from the cache at this TCP port, with `key`."""
+    """The TCP port at which other nodes read from this cache. They authenticate with the answer's `key`."""
     key: str
     shelves: list[CacheEntryJson]
 
@@ -212,7 +239,7 @@ CACHE: Topic[CacheQuestion, CacheAnswer] = Topic("cache")
 
 class HealthQuestion(TypedDict):
     sensors: Sequence[str]
-    """Any of `nic` and `gpu`."""
+    """Which sensors the agent is to read: any of `nic` and `gpu`."""
     window: float
     """Count errors over so many past seconds."""
     stay: float
@@ -242,7 +269,9 @@ class GpuHealthJson(TypedDict, total=False):
 
 
 class HealthAnswer(TypedDict, total=False):
-    """Policies validate this as `SensorReadings`, which explains the fields."""
+    """A node's GPU and NIC sensor readings. Policies validate this as `SensorReadings`, which explains the
+    fields.
+    """
 
     problems: list[str]
     complete: bool
@@ -253,7 +282,7 @@ class HealthAnswer(TypedDict, total=False):
 
 class WaitsQuestion(TreeQuestion):
     seconds: float
-    """How far to look back."""
+    """Report the ranks' waits in NCCL over so many past seconds."""
 
 
 class CollectiveMarkJson(TypedDict):
@@ -282,7 +311,9 @@ class LaneWaits(TypedDict):
 
 
 class PluginWaits(TypedDict, total=False):
-    """The replies of a process's profiler and net plugin; docs/internals/stragglers.md has their fields."""
+    """How long one process has waited in NCCL, as our profiler and net plugins report it;
+    docs/internals/stragglers.md has the fields.
+    """
 
     communicators: list[CommunicatorWaits]
     lanes: list[LaneWaits]
@@ -294,7 +325,9 @@ class ProcessWaits(PluginWaits):
 
 
 class WaitsAnswer(TypedDict, total=False):
-    """Holds either `processes`, or in `silent` the reason why one of them gave no reply."""
+    """How long a tree's processes have waited in NCCL. It holds either `processes`, or in `silent` the reason
+    why one of them gave no reply.
+    """
 
     processes: list[ProcessWaits]
     silent: str
@@ -308,30 +341,30 @@ WAITS: Topic[WaitsQuestion, WaitsAnswer] = Topic("waits")
 
 class FlowEchoQuestion(TypedDict):
     own: Sequence[Any]
-    """IP address and port of the agent's end."""
+    """The IP address and port of the agent's end of a test connection, which is opened without a SYN."""
     peer: Sequence[Any]
-    """IP address and port of the caller's end."""
+    """The IP address and port of the caller's end of a test connection, which is opened without a SYN."""
     seconds: float
-    """The agent closes its end after this much silence."""
+    """The agent closes its end of the test connection after so many seconds without data."""
 
 
 class FlowEchoAnswer(TypedDict):
     problem: str
-    """Why the agent could not open its end; empty if it could."""
+    """Why the agent could not open its end of the test connection; empty if it could."""
 
 
 class LinkTestQuestion(TypedDict):
     key: str
-    """The random key of this test, which its connections must prove that they know."""
+    """The random key of one run of `network test`. A node that connects must prove that it knows the key."""
 
 
 class NicJson(TypedDict):
     name: str
     address: str
-    """With its prefix length; IPv4 if the NIC has such an address."""
+    """The NIC's IP address with its prefix length; IPv4 if the NIC has such an address."""
     carrier: bool
     speed: int
-    """Mbit/s; 0 if unknown."""
+    """The NIC's link speed in Mbit/s; 0 if unknown."""
 
 
 class NicsAnswer(TypedDict):
@@ -342,19 +375,25 @@ class LinkListenQuestion(LinkTestQuestion):
     nics: Mapping[str, str]
     """The IP address to listen on, by NIC."""
     seconds: float
-    """Stop listening after this time, even without `link-close`."""
+    """Close the listeners of this `network test` after so many seconds, even if the coordinator never asks
+    for it.
+    """
     patience: float
-    """Seconds for which each peer is served."""
+    """The most seconds for which test data is sent to each node that connects."""
 
 
 class LinkListenAnswer(TypedDict):
     ports: dict[str, int]
-    """By NIC. The NICs that can't listen are in `errors`."""
+    """The TCP port of the `network test` listener on each NIC. NICs on which the agent can't listen are in
+    `errors` instead.
+    """
     errors: dict[str, str | None]
 
 
 class PathJson(TypedDict):
-    """The receiver's NIC and address, and the sender's address and port."""
+    """One path whose rate `network test` measures: the receiver's NIC and address, and the sender's address
+    and port.
+    """
 
     nic: str
     address: str
@@ -365,20 +404,20 @@ class PathJson(TypedDict):
 class LinkMeasureQuestion(LinkTestQuestion):
     paths: list[PathJson]
     seconds: float
-    """How long to receive."""
+    """For how many seconds to receive test data on each path."""
     patience: float
-    """Seconds for everything, including the connecting."""
+    """The time limit in seconds for measuring a path, including the time to connect."""
 
 
 class PathResultJson(TypedDict):
     rate: float
-    """Bytes per second; 0 with an error."""
+    """The rate measured on one network path, in bytes per second; 0 after an error."""
     error: str
 
 
 class LinkMeasureAnswer(TypedDict):
     results: list[PathResultJson]
-    """In the order of the paths."""
+    """The measured rate or the error of each network path, in the order of the question's paths."""
 
 
 FLOW_ECHO: Topic[FlowEchoQuestion, FlowEchoAnswer] = Topic("flow-echo")

@@ -1,4 +1,6 @@
-"""Carries chunk claims to the coordinator's broker, so that only one node of a take stores each chunk."""
+"""Lets a node ask the coordinator which of its chunks to store, so that only one node of a take stores each
+chunk.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ class BrokerGoneError(CwError):
 
 
 class WireBroker:
-    """A node's side: a `ChunkBroker` that asks the coordinator. Any thread may claim."""
+    """Asks the coordinator, for one node of a take, which chunks this node is to store. Any thread may call
+    it.
+    """
 
     def __init__(self, send: Callable[[wire.FromNode], None]) -> None:
         self._send = send
@@ -60,7 +64,9 @@ class WireBroker:
             waiting.set_result(claims.answers)
 
     def disconnect(self) -> None:
-        """Notify all waiters that no more answers will come."""
+        """Fail all threads that wait to hear from the coordinator who stores their chunks, because no more
+        answers will come.
+        """
         with self._lock:
             self._gone = True
             waiting = list(self._waiting.values())
@@ -70,7 +76,9 @@ class WireBroker:
 
 
 def answer_claim(broker: ChunkBroker, claim: wire.Claim) -> wire.Claims:
-    """Answer a node's claim from the coordinator's broker."""
+    """Tell a node, for each chunk that it offers, whether the repository has it already, another node stores
+    it, or this node is to store it.
+    """
     chunks = claim.chunks
     ids = [chunks[at : at + ID_BYTES] for at in range(0, len(chunks), ID_BYTES)]
     return wire.Claims(request=claim.request, answers=bytes(_CODES[c] for c in broker.claim(ids)))

@@ -1,4 +1,6 @@
-"""The event loop on which calls of agents run: one thread, however many nodes."""
+"""The asyncio event loop on which the coordinator's gRPC calls to agents run: one thread, however
+many nodes.
+"""
 
 from __future__ import annotations
 

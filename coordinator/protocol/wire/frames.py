@@ -10,7 +10,9 @@ from typing import Protocol, TypeVar
 
 _LENGTH = struct.Struct("<I")
 MAX_MESSAGE_BYTES = 64 << 20
-"""Maximum message size in bytes. The longest are claims: 32 bytes for each chunk of a batch."""
+"""The maximum size in bytes of a message between an agent and its worker. The longest ones ask which chunks
+to store, with 32 bytes for each chunk.
+"""
 
 
 class SerializableMessage(Protocol):

@@ -1,4 +1,6 @@
-"""Convert node requests and votes to and from the messages of agent.proto."""
+"""Convert the coordinator's requests to nodes, and their answers to each phase, to and from the messages of
+agent.proto.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,8 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 
 
 def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
-    """Encode a request as the first message to a participant. The caller adds the epoch, the operation and
-    the key.
+    """Encode a request as the first message to a participant. The caller adds the operation's number (epoch)
+    and id, and the repository's key.
 
     :param gpu: the job uses GPUs.
     """
@@ -163,7 +165,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
 
 
 def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
-    """Decode a participant's vote, with its result or its error.
+    """Decode a participant's report of whether a phase succeeded, with its result or its error.
 
     :raises ValueError: the vote can't be read.
     """

@@ -14,8 +14,8 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 FOR_USERS = "cw_snapshot.v1.AgentForUsers"
-"""A second service with the same methods, for calls on behalf of an ordinary user. An agent that is too old
-to check owners does not know this name, and so does nothing.
+"""The name of the agent's second gRPC service, which has the same methods, for calls on behalf of a user
+other than root. An agent that is too old to check owners does not know this name, and so does nothing.
 """
 WHO = "cw-who"
 """The key in a call's metadata whose JSON value says for whom the coordinator acts."""
@@ -54,7 +54,7 @@ _UNARY: dict[str, tuple[Any, Any]] = {
 
 
 PLAN_PROTOCOL = 4
-"""The protocol version that a take's plan needs."""
+"""The lowest protocol version with which an agent can serve `take --plan`."""
 MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
 
