@@ -80,7 +80,7 @@ class KeyDamagedError(IntegrityError):
 
 
 class TrashDamagedError(IntegrityError):
-    """The trash entry {name} is damaged: {what}.
+    """{name}, a list of objects that are marked for deletion, is damaged: {what}.
 
     Fix: `cw-snapshot repo prune` replaces it. Until then takes store everything again; nothing is lost.
     """
@@ -109,7 +109,7 @@ class ChunkMissingError(IntegrityError):
 
 
 class StreamMissingError(IntegrityError):
-    """The manifest {name} has no stream "{stream}".
+    """The manifest {name} lists no file or process memory "{stream}".
 
     Fix: the snapshot was written by another version or is not complete; use another one.
     """
@@ -280,7 +280,7 @@ class StoreNotPermittedError(StoreError):
 
 
 class StoreKeysError(StoreNotPermittedError):
-    """The store {store} did not accept the keys: {what}.
+    """The store {store} did not accept the S3 credentials: {what}.
 
     Fix: give the command and every agent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE.
     """
@@ -291,8 +291,8 @@ class StoreKeysError(StoreNotPermittedError):
 class StoreDeniedError(StoreNotPermittedError):
     """The store {store} denied access: {what}.
 
-    Fix: these keys need s3:ListBucket on the bucket, and s3:GetObject, s3:PutObject and s3:DeleteObject on
-    everything below the prefix.
+    Fix: the credentials need s3:ListBucket on the bucket, and s3:GetObject, s3:PutObject and s3:DeleteObject
+    on everything below the prefix.
     """
 
     code = "store-denied"

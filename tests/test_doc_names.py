@@ -87,3 +87,14 @@ def test_pages_name_only_what_exists() -> None:
     pages = [PROJECT / f"{name}.md" for name in ("README", "CHANGELOG", "CONTRIBUTING", "SECURITY")]
     pages += (PROJECT / "docs").rglob("*.md")
     assert [f"{page.relative_to(PROJECT)}: {name}" for page in pages for name in missing(page)] == []
+
+
+def test_source_files_name_only_pages_and_native_files_that_exist() -> None:
+    sources = [
+        path
+        for path in paths()
+        if path.endswith((".py", ".c", ".cc", ".h")) and not path.startswith("/tests/")
+    ]
+    named = re.compile(r"(?<![\w/])(?:docs|\w+_c)/[\w/-]+\.(?:md|cc?|h)\b")
+    found = {(path, name) for path in sources for name in named.findall((PROJECT / path[1:]).read_text())}
+    assert [(path, name) for path, name in sorted(found) if not (PROJECT / name).exists()] == []

@@ -96,7 +96,7 @@ def refuse_if_running(
     :param operation: the id of the restore that asks, which does not count as another one.
     :param patient: False if nodes outside `nodes` need not answer, even if they are only slow.
     :return: the nodes that have answered.
-    :raises ClusterJobRunsError, NodesMayRunJobError, JobIsRestoredError: it runs, may run, or will.
+    :raises ClusterJobRunsError, NodesMayRunJobError, JobBeingRestoredError: it runs, may run, or will.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
     answers, slow = describe_nodes_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
@@ -278,7 +278,7 @@ def end(
     :param assume_dead: nodes that need not answer. If one does, the job is stopped there too.
     :return: each tree's node and final state.
     :raises JobMayRunError: a node does not answer; the others have stopped their trees.
-    :raises JobIsRestoredError: a restore is under way, so the job would run again in a moment.
+    :raises JobBeingRestoredError: a restore is under way, so the job would run again in a moment.
     """
     trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
     answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
-from cw_snapshot.coordinator.protocol.messages.take import ResumeResult
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -187,7 +187,7 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     kept = executor.filter_findings(request.job, found)
     for name in names:
         report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
-        resumed: ResumeResult = {}
+        resumed: PauseEndResult = {}
         for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
             resumed |= done.results(key).get(name, {})
         report.node_times[name] = resumed["times"]

@@ -29,7 +29,7 @@ class ContainerJobIdTakenError(CwError):
 
 
 class ContainerHasJobError(CwError):
-    """This container belongs to job {bound}, and can't ask for {job}.
+    """This container belongs to job {bound}, so it can't start or restore {job}.
 
     Fix: start one container for each job.
     """

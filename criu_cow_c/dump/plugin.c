@@ -5,7 +5,7 @@
  * run or been signalled between skeleton and shadow. The hook is also called after a refused post-dump and
  * cannot detect that, so the owner process leaves its decision in the journal first.
  *
- * The owner process passes three inherited descriptors:
+ * The owner process passes inherited descriptors; those that matter here are:
  *   CW_COW_JOURNAL  the journal file
  *   CW_COW_VMFLAGS  the table of vmflags.h
  *   CW_COW_HOLD     a socket: the plugin writes 'H' when it holds the tasks because a

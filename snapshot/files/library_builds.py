@@ -47,7 +47,8 @@ _AGENT, _STAGING = "agent", ".draft"
 class TooManyBuildsError(CwError):
     """This node has {count} builds of cw-snapshot's libraries from snapshots of {owner}, which is the limit.
 
-    Fix: end containers of that owner whose jobs other versions have started, or restore on another node.
+    Fix: stop that owner's containers whose jobs another cw-snapshot version started, or restore on another
+    node.
     """
 
     code = "too-many-builds"

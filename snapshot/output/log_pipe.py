@@ -37,7 +37,7 @@ class LogPipe:
 
 def of_root(pid: int) -> LogPipe | None:
     """Return the log pipe of the tree with this root; None unless its parent is a cw-init that copies its
-    output (criu_cow_c/init_log.h).
+    output (criu_cow_c/init/init_log.h).
 
     Any process can be named cw-init, so it must also run as root and outside containers.
     """

@@ -1,5 +1,5 @@
 """Reading a log that has reached its size limit, from which cw-init keeps dropping output
-(criu_cow_c/init_log.c).
+(criu_cow_c/init/init_log.c).
 
 A reader's offset counts the dropped bytes too, so that it stays valid after the next truncation. A position
 is a place in the file as it is now.

@@ -27,8 +27,8 @@ _DRIVERS_THREAD = re.compile("cuda[0-9a-f]{11}")
 
 
 class GpuHeldError(CwError):
-    """The job's processes are being traced: by a debugger, or by cw-gpu, which restores their GPU memory as
-    soon as they can run.
+    """The job's processes are being traced: by a debugger, or by our helper cw-gpu, which restores their GPU
+    memory as soon as they can run.
 
     Fix: `kill -CONT` those that are stopped, and wait.
     """

@@ -112,7 +112,7 @@ class Keyring:
             secret always remains.
         :raises KeyInUseError: it is the key that opened the repository.
         :raises KeyNotFoundError: there is none with this id.
-        :raises KeyNeededStillError: somebody else has removed `opened_by` at the same time.
+        :raises KeyRemovalConflictError: somebody else has removed `opened_by` at the same time.
         """
         if key_id == opened_by:
             raise KeyInUseError(key=key_id)

@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.take import PreflightResult, ResumeResult
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 
@@ -60,14 +60,14 @@ class GpuTakeParticipant(TakeParticipant):
         self.pause_limit = self._settings.pause_limit.total_seconds()
         super()._stop_tree()
 
-    def _go(self) -> ResumeResult:
+    def _go(self) -> PauseEndResult:
         if not self._request.stop:
             self._with_gpus.restore()
             # Its threads still wait for the other nodes.
             self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
         return {}
 
-    def _release(self) -> ResumeResult:
+    def _release(self) -> PauseEndResult:
         if not self._request.stop:
             self._with_gpus.release()
         return self._pause_over()

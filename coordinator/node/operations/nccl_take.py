@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     RankGroupJson,
     RankStatus,
 )
-from cw_snapshot.coordinator.protocol.messages.take import ResumeResult
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
@@ -66,7 +66,8 @@ class NcclUnreachableError(CwError):
 
 
 class NcclRefusedError(CwError):
-    """Even without its NCCL communicators the job can't be taken. They were recreated; the job runs on.
+    """The job can't be taken even with its NCCL communicators destroyed. They were recreated; the job runs
+    on.
 
     Fix: see each finding. `take --force` tries anyway, and may lose the job.
     """
@@ -217,7 +218,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
             raise NcclFailedError(pid=min(gone), why="it has exited")
         return super()._skeleton()
 
-    def _up(self) -> ResumeResult:
+    def _up(self) -> PauseEndResult:
         if not self._ranks.pids:
             return {}
         if not self._request.stop:

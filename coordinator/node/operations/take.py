@@ -35,9 +35,9 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 )
 from cw_snapshot.coordinator.protocol.messages.take import (
     PagesResult,
+    PauseEndResult,
     PredictionJson,
     PreflightResult,
-    ResumeResult,
     ShadowInput,
     ShadowResult,
     TreeReportJson,
@@ -275,12 +275,12 @@ class TakeParticipant(Participant):
         node.times.mark("shadowed")
         self._stored_in_pause = time.monotonic() - begun
 
-    def _go(self) -> ResumeResult:
+    def _go(self) -> PauseEndResult:
         if not self._request.stop:
             self._tree_take.go()
         return self._pause_over()
 
-    def _pause_over(self) -> ResumeResult:
+    def _pause_over(self) -> PauseEndResult:
         node = self._tree_take
         self.stopped_since, self._pause_end = None, time.monotonic()
         self.report.pause_seconds = None if self._request.stop else round(node.times.went, 6)

@@ -225,7 +225,7 @@ class RecoverConfig(_Section):
 
     tries: Annotated[int, Field(ge=1, le=1000)] = 3
     reset_after: Interval = timedelta(minutes=10)
-    """A job that stays up this long gets all its tries back."""
+    """The uptime after which a job's count of recovery attempts is reset."""
     lease: Annotated[timedelta, BeforeValidator(_lease), _duration_schema("30s")] | None = None
     """The term of the job's lease. Without a lease, only the scheduler can prove that an unreachable node is
     dead.
@@ -237,7 +237,7 @@ class RecoverConfig(_Section):
 
 
 class MigrateConfig(_Section):
-    """When a job is migrated away from a node. docs/sick-nodes.md explains the health signals."""
+    """When a job is migrated away from a node. docs/guides/failures.md explains the health signals."""
 
     on: list[HealthSignal] = Field(min_length=1)
     per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
@@ -246,7 +246,7 @@ class MigrateConfig(_Section):
     drain_source: bool = False
     every: Interval = timedelta(seconds=10)
     window: Interval = timedelta(minutes=10)
-    """The time in which flaps and errors are counted."""
+    """The period over which a NIC's carrier losses, and NIC or GPU errors, are counted."""
     nics: Annotated[list[str], Field(min_length=1)] | None = None
     nic_flaps: Threshold = 3
     nic_errors: Threshold = 1000
@@ -276,7 +276,7 @@ class PolicyOptions(_Section):
     after: Literal["resume", "stop"] | None = None
     """What a job does after a scheduled take."""
     after_notice: Literal["resume", "stop"] | None = None
-    """What a job does after a triggered take."""
+    """Whether a job resumes or stops after a take for a preemption notice or its time limit."""
     concurrency: Literal["forbid", "queue"] | None = None
     timeout: Interval | None = None
     max_pause: Annotated[timedelta, BeforeValidator(_pause), _duration_schema("500ms")] | None = None

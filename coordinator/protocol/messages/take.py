@@ -84,7 +84,7 @@ class ShadowResult(TypedDict):
     """Describes the processes whose pages had to be copied in the pause."""
 
 
-class ResumeResult(TypedDict, total=False):
+class PauseEndResult(TypedDict, total=False):
     """What a node reports when its tree's pause ends. Up to three phases return one: GO, and with GPUs
     RELEASE and UP. The last one counts.
     """
@@ -127,7 +127,7 @@ no result.
 OPEN: PhaseKey[PreflightResult] = PhaseKey(Phase.OPEN)
 SKELETON: PhaseKey[DumpedConnections] = PhaseKey(Phase.SKELETON)
 SHADOW: PhaseKey[ShadowResult] = PhaseKey(Phase.SHADOW)
-GO: PhaseKey[ResumeResult] = PhaseKey(Phase.GO)
-RELEASE: PhaseKey[ResumeResult] = PhaseKey(Phase.RELEASE)
-UP: PhaseKey[ResumeResult] = PhaseKey(Phase.UP)
+GO: PhaseKey[PauseEndResult] = PhaseKey(Phase.GO)
+RELEASE: PhaseKey[PauseEndResult] = PhaseKey(Phase.RELEASE)
+UP: PhaseKey[PauseEndResult] = PhaseKey(Phase.UP)
 PAGES: PhaseKey[PagesResult] = PhaseKey(Phase.PAGES)

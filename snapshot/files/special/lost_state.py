@@ -18,7 +18,9 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 _EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
 _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
-"""Matches the warning of our library in criu about unread terminal bytes (criu_cow_c/tty_queues.c)."""
+"""Matches the warning of our library in criu about unread terminal bytes
+(criu_cow_c/dump_fixes/tty_queues.c).
+"""
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"
 

@@ -1,5 +1,5 @@
-"""Starts and commands cw-routes (criu_cow_c/routes.c), the process that owns one tree's address translation
-tables.
+"""Starts and commands cw-routes (criu_cow_c/tools/routes.c), the process that owns one tree's address
+translation tables.
 """
 
 from __future__ import annotations
