@@ -222,7 +222,7 @@ def slow_https(certificate: Path) -> Iterator[str]:
 
 
 def test_an_upload_may_last_longer_than_any_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("SILENCE", "CONNECT"):
+    for name in ("IDLE_TIMEOUT", "CONNECT_TIMEOUT"):
         monkeypatch.setattr(s3_clients, name, timedelta(seconds=2))
     data = secrets.token_bytes(20 << 20)
     with slow_https(tmp_path / "ca.pem") as url:

@@ -17,7 +17,8 @@ from typing import Any
 from unittest.mock import patch
 
 from cw_snapshot.cli.main import run
-from cw_snapshot.snapshot import containers, platform_facts
+from cw_snapshot.snapshot.containers import namespaces
+from cw_snapshot.snapshot.metadata import platform_info
 from tests.containers.runtimes import Podman
 from tests.engine import Engine
 
@@ -74,8 +75,8 @@ def main(name: str, *, encrypt: bool, contained: bool) -> int:
             patch.dict(os.environ, engine.environment),
             patch.object(platform, "node", lambda: "golden"),
             # It uses none but those that every processor has.
-            patch.object(platform_facts, "cpu_instructions", frozenset),
-            patch.object(containers, "inside", bool),
+            patch.object(platform_info, "cpu_instructions", frozenset),
+            patch.object(namespaces, "running_in_container", bool),
             patch.object(sys, "argv", ["cw-snapshot", "take", JOB, "--stop", *where]),
         ):
             code = run()
