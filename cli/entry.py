@@ -12,7 +12,9 @@ import signal
 import sys
 
 _INTERRUPTED = 4
-"""The value of ExitCode.ABORTED, which can't be imported this early."""
+"""The exit status of an interrupted command. It repeats ExitCode.ABORTED, which can't be imported before the
+interpreter has restarted in isolated mode.
+"""
 
 
 def _open_closed_streams() -> None:
@@ -26,10 +28,11 @@ def _open_closed_streams() -> None:
 
 
 def _end(status: int) -> None:
-    """Exit with a status, even after an interrupt.
+    """Exit with `status`. After an interrupt, use os._exit, so that the status is not lost.
 
-    Python would die of SIGINT if the signal arrived while it executed source text, as dataclasses do on
-    import. It then counts as unhandled even if it was caught (Python/pythonrun.c, run_eval_code_obj).
+    On a normal exit, Python kills itself with SIGINT if that signal had arrived during an exec() of source
+    text, such as dataclasses do on import. It does so even if the KeyboardInterrupt was caught
+    (Python/pythonrun.c, run_eval_code_obj).
     """
     if status == _INTERRUPTED:
         from contextlib import suppress  # late: slower to import than this whole file

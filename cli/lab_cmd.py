@@ -21,7 +21,9 @@ from cw_snapshot.lab.labs import Lab
 
 
 def _usual_lab() -> str:
-    """Return the lab whose cluster file CW_SNAPSHOT_CLUSTER names (see `lab up`), or else `lab`."""
+    """Return the default of --lab: the name of the lab whose cluster file is in CW_SNAPSHOT_CLUSTER, or else
+    the name "lab".
+    """
     folder = absolute(os.environ.get("CW_SNAPSHOT_CLUSTER", "")).parent
     return folder.name if folder.parent == labs.FOLDER else "lab"
 

@@ -42,7 +42,9 @@ CLIENT_TIME = timedelta(seconds=30)
 _RESTART = 1.0
 """Seconds before a server that has died is started again."""
 _FRESH = 10.0
-"""The minimum time for which a page is reused, in seconds."""
+"""The minimum time for which a rendered status page is served again instead of being rendered anew, in
+seconds.
+"""
 _REST = 4
 """A rendered status page is reused for at least this multiple of the time that it took to render, which
 bounds the time spent on rendering.
@@ -66,9 +68,10 @@ def _listen(what: str, address: str) -> tuple[socket.socket, str]:
 
 
 class PageServer:
-    """Starts the server process and sends it the policy runner's settings and metrics.
+    """Starts the process that serves the status page and the Prometheus metrics over HTTP, and sends it the
+    policy runner's settings and metrics.
 
-    Each address is HOST:PORT or None; port 0 picks a free one.
+    The listening address of each of the two is HOST:PORT, or None to not serve it; port 0 picks a free one.
 
     :raises UsageError: an address is invalid or unavailable.
     """
@@ -95,12 +98,16 @@ class PageServer:
             yield f"page at http://{host}:{self._page.getsockname()[1]}/"
 
     def show(self, settings: Settings) -> None:
-        """Render the page with these settings from now on. Never blocks or raises."""
+        """Send the policy runner's settings, such as its state directory and repository, to the HTTP server,
+        which renders the status page with them from now on. Never blocks or raises.
+        """
         self._newest["settings"] = json.dumps(settings.to_environment())
         self._news.set()
 
     def publish(self, families: Iterable[Metric]) -> None:
-        """Serve these metrics from now on. Never blocks."""
+        """Send the policy runner's newest Prometheus metrics to the HTTP server, which serves them from now
+        on. Never blocks.
+        """
         if self._metrics:
             rows = [(one.name, one.documentation, one.type, one.samples) for one in families]
             self._newest["metrics"] = json.dumps(rows)
@@ -201,7 +208,7 @@ class _HttpHandler(BaseHTTPRequestHandler):
 
     @classmethod
     def serve(cls, fd: int) -> None:
-        """Serve an inherited listener in the background."""
+        """Answer HTTP requests in the background, on a listening socket that this process has inherited."""
         unused: Any = None
 
         def answer(link: socket.socket) -> None:

@@ -31,7 +31,9 @@ def key_command() -> None:
 
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
-    """Return the keys of a repository, and the master key that they wrap."""
+    """Return the keyring of an encrypted repository, and its master key, of which each passphrase or key file
+    in the keyring unlocks a copy.
+    """
     from cw_snapshot.storage.encryption.keyring import Keyring
 
     master = repository.config.master

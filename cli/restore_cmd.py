@@ -88,7 +88,9 @@ def _print_plan(report: RestoreReport) -> None:
 
 
 def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
-    """Print one tree's warnings and what will happen to its files."""
+    """Print a restore's plan for one tree: its owner and uids, its preflight findings, and what the restore
+    does with each of its files.
+    """
     if "owner" in facts:  # older agents don't say
         uids = ", ".join(map(str, facts["uids"]))
         click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")

@@ -98,8 +98,8 @@ def _of_nodes(operation: OperationRow) -> str:
 
 
 def _found(state_dir: Path, job: str | None) -> list[OperationRow]:
-    """Return the operations, oldest first. A node's own record of an operation appears only if the
-    coordinator's record is missing.
+    """Return a summary of each operation in the state directory, or of those of `job`, oldest first. A
+    participant's record of an operation is included only if the coordinator's record of it is not here.
     """
     folders = operations_by_age(state_dir)
     names = {folder.name for folder in folders}

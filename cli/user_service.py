@@ -137,11 +137,12 @@ def _run(
 
 
 class OutputRelay:
-    """Forwards a command's output to its client, and interrupts the command if the client asks for it or is
-    gone.
+    """Forwards the output of a command that the agent runs for an ordinary user to that user's client. It
+    interrupts the command if the client asks for that or is gone.
 
-    :param pipes: the kind of packet for each descriptor.
-    :param may_wait: the command only reads, so a slow client may slow it down.
+    :param pipes: for each descriptor from which the command's output is read, the type byte of the packets
+        that carry it to the client.
+    :param may_wait: the command changes nothing, so a slow client may slow it down.
     """
 
     def __init__(self, client: socket.socket, child: int, pipes: dict[int, bytes], *, may_wait: bool) -> None:
@@ -150,7 +151,9 @@ class OutputRelay:
         self._backlog = 0
         self._gone = self._interrupted = self._stalled = False
         self._fetched = time.monotonic()
-        """When the client last took a packet, or had none to take."""
+        """The monotonic time at which the user's client last accepted a packet of output, or had none
+        waiting. It shows when a client has stopped reading.
+        """
 
     def until_end(self) -> int:
         """Forward output until the command ends. Return its exit status, or minus the signal that
@@ -209,8 +212,8 @@ class OutputRelay:
             self._send()
 
     def _report_stall(self, status: bytes) -> None:
-        """Tell a stalled client, in case it reads again, that output was lost. A command that changed
-        something keeps its exit status.
+        """Tell a client that has stopped reading, in case it reads again, that output was lost. A command
+        that changes a job or snapshot keeps its exit status; one that only reads is reported as failed.
         """
         allowed, fix = f"{user_limits.UNREAD_SECONDS:g} s", "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)

@@ -1,6 +1,8 @@
-"""Reading the files that an operator names, within the limits of docs/reference/limits.md.
+"""Reading the files that an operator names (settings, policies, the cluster file, keys), within the size and
+nesting limits of docs/reference/limits.md.
 
-A wrong path may lead to a checkpoint or to /dev/zero. Each caller reports the errors as its own.
+The limits exist because a mistyped path may lead to a huge model checkpoint or to /dev/zero. Each caller
+turns the exceptions into its own error for the user.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ class InputFileKind:
     """The size limit in bytes; a multiple of 1 KiB."""
 
     def read(self, path: Path) -> bytes:
-        """Read a file of this kind.
+        """Return the content of an input file, such as a policy file, if it is within the size limit for its
+        kind.
 
         :raises OSError: the file can't be read, or is too large.
         """
@@ -77,6 +80,8 @@ def _children(value: object) -> Iterable[Any]:
 
 
 def first_errors(mistakes: Iterable[str]) -> list[str]:
-    """Return the first `MAX_LISTED_ERRORS` errors. The rest of a lazy iterable is never computed."""
+    """Shorten the errors found in an input file to the first `MAX_LISTED_ERRORS`, followed by "and more" if
+    there are more. The rest of a lazy iterable is never computed.
+    """
     found = list(islice(mistakes, MAX_LISTED_ERRORS + 1))
     return found if len(found) <= MAX_LISTED_ERRORS else [*found[:MAX_LISTED_ERRORS], "and more"]

@@ -16,7 +16,9 @@ HIDDEN = "<redacted>"
 _NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH|COOKIE|SESSION|PRIVATE|SIGNATURE|WEBHOOK"
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
 _MIN_KNOWN_LENGTH = 8
-"""The minimum length of a value to hide everywhere: shorter ones ("false", "1") occur in any text."""
+"""The minimum length, in characters, of a secret that is also hidden wherever else its value appears. Shorter
+values ("false", "1") occur in any text.
+"""
 
 _URL_PATH = "path of a URL"
 
@@ -96,7 +98,9 @@ class Redactor:
         self._known: set[str] = set()
 
     def learn(self, environment: Mapping[str, str]) -> None:
-        """Remember the secrets of an environment that is not shown, such as our own."""
+        """Remember the secret values in environment variables that are not themselves shown, such as this
+        process's, so that `hide_known_secrets` hides them in other texts.
+        """
         counts = self.counts.copy()
         self.environment(f"{name}={value}" for name, value in environment.items())
         self.counts = counts
@@ -147,7 +151,9 @@ class Redactor:
         return out
 
     def document(self, value: Any) -> Any:
-        """Redact a JSON document, recognising the lists `command`, `cmdline` and `environment`."""
+        """Return a copy of a JSON document with its secrets hidden. Lists under the keys `command` and
+        `cmdline` are read as command lines, and those under `environment` as NAME=value variables.
+        """
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):

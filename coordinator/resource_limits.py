@@ -13,9 +13,13 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _MIN_DESCRIPTORS = 1024
 _callers_soft: int | None = None
-"""The caller's soft descriptor limit, saved when we raise it."""
+"""The soft limit on open descriptors (RLIMIT_NOFILE) that this command was started with. It is saved when we
+raise the limit, so that jobs can be started with the original.
+"""
 _callers_core: int | None = None
-"""The caller's soft core dump limit, saved when we lower it."""
+"""The soft limit on core dumps (RLIMIT_CORE) that this command was started with. It is saved when we lower
+the limit, so that jobs can be started with the original.
+"""
 _NO_CORE = 1
 """A core limit of 1 byte. Unlike 0, it also stops dumps that core_pattern pipes to a program
 (fs/coredump.c).
@@ -49,9 +53,11 @@ def raise_descriptor_limit() -> None:
 
 
 def forbid_core_dumps() -> None:
-    """Keep keys and pages out of core dumps: of this process, and of criu and the helpers that it starts.
+    """Turn off core dumps of this process, and of criu and the helpers that it starts: they would hold
+    encryption keys and the job's memory.
 
-    execve(2) resets the dumpable flag but keeps the limit. The hard limit stays, for jobs.
+    Clearing the dumpable flag is not enough, since execve(2) resets it, so the soft RLIMIT_CORE is lowered
+    too. The hard limit stays, so that jobs can get the original soft limit back.
     """
     global _callers_core
     LIBC.prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
@@ -61,7 +67,9 @@ def forbid_core_dumps() -> None:
 
 @contextmanager
 def callers_limits() -> Iterator[None]:
-    """Restore the caller's soft limits within this context, so that processes started in it inherit them."""
+    """Within this context, put back the soft limits on open descriptors and core dumps that this command was
+    started with, so that child processes inherit them.
+    """
     with _STARTING, _soft_limit(resource.RLIMIT_NOFILE, _callers_soft), callers_core_limit():
         yield
 

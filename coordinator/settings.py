@@ -69,7 +69,9 @@ def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
 
 
 def _suggest_duration(text: str) -> str:
-    """Suggest how to write what looks like a multi-part duration; empty for anything else."""
+    """For a rejected duration such as `1h30m` or `1:30:00`, return a hint for the error message that gives it
+    in one unit ("; write 90m"). Return "" for any other text.
+    """
     if clock := re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text):
         first, second, third = (int(part or 0) for part in clock.groups())
         if clock[3]:
@@ -207,7 +209,9 @@ class Settings:
     cache_dir: Path | None = None
     """The folder of the agent's cache; None for the state directory."""
     trust: bool = False
-    """Whether a restore grants whatever uids, capabilities and file modes a snapshot asks for."""
+    """Whether a restore treats a snapshot as trusted, and gives the restored processes and files whatever
+    uids, capabilities and file modes it records.
+    """
     trusted_owners: tuple[str, ...] = ()
     """The owners whose containers may be taken and restored even if they are so privileged that their
     processes could become root on this node.
@@ -374,7 +378,9 @@ def _flag(name: str) -> str:
 
 
 def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
-    """Return the settings of a file, each with its value and location."""
+    """Read a YAML configuration file. Return, by setting name, the unparsed value and where it stands in the
+    file, for error messages.
+    """
     try:
         check_file(path)
         text = SETTINGS.read(path).decode()
@@ -406,7 +412,9 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
 
 
 def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
-    """Parse every value; all mistakes are reported at once, each with its source."""
+    """Convert each setting's raw value to its type, and return the results by setting name. All invalid
+    values are reported in one error, each with the file, variable or flag that it came from.
+    """
     found, mistakes = {}, []
     for name, (value, source) in values.items():
         if name not in _PARSERS:

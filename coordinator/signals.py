@@ -12,7 +12,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _received: list[str] = []
-"""The name of the signal that was raised as an exception; cleared when cleanup starts."""
+"""The name of the SIGINT, SIGTERM or SIGHUP that has interrupted this command, kept so that its exception can
+be raised again if it gets lost. Cleared when cleanup starts.
+"""
 
 
 class InterruptedBySignalError(CwError):
@@ -34,7 +36,9 @@ def causing_signal(error: BaseException | None) -> str | None:
 
 
 def ignore_signals() -> None:
-    """Ignore signals until :func:`interruptible` ends. Call this when cleanup starts."""
+    """Ignore SIGINT, SIGTERM and SIGHUP until the enclosing :func:`interruptible` context ends. Call this
+    when an operation starts to clean up, so that no signal interrupts that.
+    """
     if threading.current_thread() is threading.main_thread():
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)

@@ -31,8 +31,8 @@ _PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_ARRAY_TASK_ID": _NUMBER,
     "SLURM_JOB_END_TIME": _NUMBER,
 }
-"""The pattern of each Slurm variable that we record. They are checked because a user can set them to
-anything.
+"""For each Slurm environment variable that we record, the regular expression that its value must match. The
+values are checked because a user can set them to anything.
 """
 _ANSWER_SECONDS = 10.0
 _REQUERY_FRACTION = 0.1
@@ -75,8 +75,8 @@ def allocation_end(environment: Mapping[str, str]) -> float | None:
 
 
 def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the given labels, with those of the current Slurm allocation replacing those of an
-    earlier one.
+    """Return a job's labels with those that describe its Slurm allocation (Slurm job id, partition and so on)
+    set from `environment`. Such labels from an earlier allocation are dropped.
     """
     ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
     if number := _slurm_job_id(environment):
@@ -103,12 +103,13 @@ def was_requeued(environment: Mapping[str, str]) -> bool:
 
 
 def step_daemon(pid: int | None = None) -> int | None:
-    """Return the pid of the slurmstepd above `pid`, or None outside Slurm.
+    """Return the pid of the slurmstepd (Slurm's daemon for one job step) that is an ancestor of `pid`, or
+    None outside Slurm.
 
-    `pid` defaults to the user's command that we serve, or else to this process.
+    `pid` defaults to the command of the ordinary user for whom the agent acts, or else to this process.
 
     slurmstepd exits once all the step's processes that Slurm tracks have exited. A job's tree is detached and
-    in none of the step's process groups, so Slurm finds it only through cgroups
+    in none of the step's process groups, so Slurm tracks it only if it uses cgroups for that
     (ProctrackType=proctrack/cgroup).
     """
     pid = pid or (caller_context.current.pid if caller_context.current else os.getpid())

@@ -175,7 +175,9 @@ def flocked(path: Path, how: int, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> 
 
 
 def _lock_holder(fd: int) -> list[str]:
-    """Describe the process that holds a file's flock(2), from proc_locks(5). Return [] if it is unknown."""
+    """Return one line for an error message, with the pid and command line of the process that holds a file's
+    flock(2), from proc_locks(5). Return [] if the holder is unknown.
+    """
     file = os.fstat(fd)
     wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
     with suppress(OSError):

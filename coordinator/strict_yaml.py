@@ -110,7 +110,7 @@ def read_yaml(text: str) -> tuple[yaml.Node | None, Any]:
 
 
 def key_lines(root: yaml.Node | None) -> dict[str, int]:
-    """Return the line of each key of a mapping."""
+    """Return the line number (from 1) of each top-level key of a YAML document, by key."""
     pairs = root.value if isinstance(root, yaml.MappingNode) else []
     return {key.value: key.start_mark.line + 1 for key, _ in pairs if isinstance(key, yaml.ScalarNode)}
 
@@ -132,7 +132,9 @@ def _describe_error(error: yaml.YAMLError) -> str:
 
 
 def _duplicate_keys(root: yaml.Node | None) -> Iterator[tuple[int, KeyPath]]:
-    """Yield the lines and paths of duplicate keys."""
+    """For each key that appears twice in one mapping of a YAML document, yield its line number, and the keys
+    and list indexes that lead to it.
+    """
     seen: set[int] = set()
     left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
     while left:

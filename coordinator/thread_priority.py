@@ -40,8 +40,10 @@ class SchedulerTimes:
 
 
 def yield_to_job() -> None:
-    """Run the calling thread only on otherwise idle CPUs (SCHED_IDLE, sched(7)), until it starves. Other
-    threads keep their priority."""
+    """Run the calling thread only on otherwise idle CPUs (SCHED_IDLE, sched(7)), so that it does not slow the
+    job. If it then gets almost no CPU time, a monitor thread gives it a small share. Other threads keep their
+    priority.
+    """
     with _lock:
         if not _job_waits.is_set():
             _set_policy(0, os.SCHED_IDLE, _NICEST)
@@ -79,7 +81,9 @@ def _set_policy(thread: int, policy: int, nice: int) -> None:
 
 
 def is_starved(before: SchedulerTimes, now: SchedulerTimes) -> bool:
-    """Return whether a thread mostly waited and hardly ran between two samples."""
+    """Return whether a thread mostly waited for a CPU and hardly ran, between two readings of its scheduler
+    times.
+    """
     ran, waited = now.ran - before.ran, now.waited - before.waited
     return waited > _POLL_SECONDS / 2 and ran < _MIN_SHARE * waited
 

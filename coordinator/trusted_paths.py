@@ -50,7 +50,8 @@ def warn_once(message: str) -> None:
 
 
 def check_parents(path: Path) -> Path:
-    """Check the folders and symbolic links that lead to a path, and return the resolved path.
+    """Check that no other user can redirect a path through the folders and symbolic links that lead to it,
+    and return the resolved path. A folder that others can write only draws a warning.
 
     :raises UntrustedPathError: one of the links is another user's.
     :raises OSError: the path leads nowhere.
@@ -68,10 +69,18 @@ def check_parents(path: Path) -> Path:
 
 
 def check_file(path: Path) -> None:
-    """Check a file that root is about to trust.
+    """Check who can write a file that root is about to trust, such as settings or a key. If one other user or
+    group can, print a warning.
 
     :raises UntrustedPathError: any user could have written it.
     :raises OSError: it does not exist.
+    @@ coordinator/cache/node_cache.py:(DURABLE, SUPERSEDED, IDLE, PARTNER)
+    The names of the flag files in a cached snapshot's folder.
+
+    - `durable`: the snapshot was committed in the repository.
+    - `superseded`: a newer snapshot of the job was committed, so this one may be evicted.
+    - `idle`: the job has left this node, so the snapshot may be evicted.
+    - `partner`: the job did not run here, and this node only holds a second copy.
     """
     real = check_parents(path)
     seen = real.stat()

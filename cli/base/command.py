@@ -66,7 +66,7 @@ class CommandContext:
     settings: Settings
     json: bool = False
     config: Path | None = None
-    """The configuration file that was named instead of the usual one."""
+    """The configuration file that --config names; None for the default one."""
 
     def store(self) -> JobRecords:
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -126,7 +126,9 @@ class CommandContext:
             output.result = result
 
     def mark_output_optional(self) -> None:
-        """Mark the output as safe to lose, because the exit status conveys the same."""
+        """Declare that this command shall not fail if its stdout can't be written, because its exit status
+        already tells the result.
+        """
         if (output := click.get_current_context().find_object(CommandOutput)) is not None:
             output.reports = True
 
@@ -147,7 +149,9 @@ def note(message: str) -> None:
 
 
 def warn_if_no_conditional_writes(repository: Repository) -> None:
-    """Warn that the repository's store ignores conditional writes."""
+    """Print a warning if the repository's store ignores conditional writes (If-None-Match). Its snapshots are
+    then safe only while one command at a time writes to it.
+    """
     if not repository.config.conditional_writes:
         note(
             "warning: this store ignores If-None-Match: snapshots are safe only as long as one command "
@@ -227,9 +231,10 @@ def command(
     hidden_codes: Sequence[ExitCode] = (),
     **attributes: Any,
 ) -> Callable[[Callable[..., Any]], CliCommand]:
-    """Turn a function into a command.
+    """Return a decorator that turns a function into a click command whose help lists its exit codes.
 
-    :param codes: its exit codes besides 0, 1, 2 and 9.
+    :param codes: its exit codes besides those of every command: 0, 1 (internal error), 2 (wrong usage) and 9
+        (not permitted).
     :param meanings: the help for those exit codes that mean something particular for this command.
     """
 

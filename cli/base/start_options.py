@@ -62,7 +62,9 @@ _OPTIONS = (
 
 
 def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options. The command receives them as a :class:`StartRequest` and `nodes`."""
+    """Add the options that `run` and `resume-or-run` share to a command. It receives their values as a
+    :class:`StartRequest` and `nodes`.
+    """
 
     @wraps(function)
     def with_request(
@@ -145,7 +147,9 @@ def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> Non
 
 
 def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
-    """Report the variables set for a GPU job, and the variables and input that a job does not get."""
+    """Tell the user on stderr how a new job's environment differs from that of their shell: variables that
+    are withheld or ignored, variables that are set for a GPU job, and a stdin that the job does not get.
+    """
     if dropped := withheld(caller_environment(), request.pass_env):
         note(
             f"note: job {request.job} does not get {', '.join(dropped)}, which may open the snapshot "

@@ -49,11 +49,15 @@ class _NeverFailingFile(io.FileIO):
 
 @dataclass(slots=True)
 class CommandOutput:
-    """The state of a command's stdout."""
+    """What is known about one command's stdout: whether it is JSON, and whether losing it is a failure. It
+    also carries the command's result to the Python API.
+    """
 
     sink: _NeverFailingFile
     reports: bool = False
-    """True if the output only confirms the exit status; False if it is the command's whole purpose."""
+    """True if the command's stdout only reports on work whose result the exit status also tells, so that
+    losing it is no failure. False if printing is the command's whole purpose.
+    """
     as_json: bool | None = None
     """Whether the command was given --json; None if its command line could not be parsed."""
     result: object = None

@@ -52,7 +52,9 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
 
 
 def plan_lines(p: Prediction) -> Iterator[str]:
-    """Yield the lines that show a take's predicted pause with its parts, its memory, bytes and duration."""
+    """Yield the lines of `take --plan`: the predicted pause and its steps, the extra memory that the take
+    needs, the bytes to read and store, and the time until the snapshot is durable.
+    """
     facts = p.facts
     known = f"machine factor {p.pace.factor:.2f}, {p.pace.page_seconds * 1e9:.0f} ns a page"
     source = "measured" if p.pace.measured else "assumed"
@@ -167,7 +169,9 @@ def _print_nodes_plan(plan: TakePlan) -> None:
 
 
 def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
-    """Break down a pause in which GPU memory moved to the host and back."""
+    """Yield a line with the time of each step in a GPU job's pause, such as quiescing NCCL and copying GPU
+    memory to the host and back. Yield nothing if no GPU memory was copied.
+    """
     if "held" in times:
         parts = {
             "cut": "to reach a common NCCL call",

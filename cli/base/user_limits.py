@@ -48,8 +48,9 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
 
 
 def refusal(error: CwError) -> list[bytes]:
-    """Return the packets with which the agent refuses a user's request without reading it: the error as an
-    object, its text for stderr, and the exit status. The client prints the first if it was given --json.
+    """Return the three packets with which the agent refuses a user's request without reading it: the pickled
+    error, its text for stderr, and the exit status. A client that was given --json prints the pickled error
+    as JSON.
     """
     return [
         packets.RESULT + result_pickles.dumps(error),

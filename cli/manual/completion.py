@@ -35,7 +35,9 @@ class _PartialCommandLine:
 
     ctx: click.Context
     given: dict[str, str] = field(default_factory=dict)
-    """The values of options, by the name of the parameter."""
+    """The values of the options typed so far on the command line that is being completed, by click's
+    parameter name.
+    """
     arguments: int = 0
     awaits: click.Option | None = None
     options_ended: bool = False

@@ -135,7 +135,9 @@ class CacheEntry:
                     yield entry.name, entry.stat()
 
     def objects(self) -> dict[str, int]:
-        """Return the size in bytes of each object, by name."""
+        """Return the size in bytes of each repository object (pack, index or manifest) in this take's cache
+        folder, by object name.
+        """
         sizes = {name.replace("_", "/"): seen.st_size for name, seen in self.files()}
         return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
 

@@ -1,7 +1,8 @@
-"""The server and client through which one node reads from another node's cache.
+"""The server and client through which one node reads from another node's cache of snapshots.
 
-A client names a job and proves that it has that job's key, which only the coordinator hands out. Requests are
-encrypted. Objects follow as the repository stores them, by sendfile(2): their readers verify them by hash.
+A client names a job and proves that it has the access key for that job's cached data, which only the
+coordinator hands out. Requests are encrypted. The requested packs and other objects are sent by sendfile(2),
+exactly as the repository stores them; the reader verifies them by hash.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ _HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
 
 
 class CacheServer:
-    """Serves a cache on a free port of `host`, until the process ends."""
+    """Lets other nodes read this node's cache of snapshots over TCP, on a free port of `host`, until the
+    process ends.
+    """
 
     def __init__(self, cache: NodeCache, host: str) -> None:
         self._cache = cache
@@ -80,9 +83,9 @@ def _receive(link: socket.socket, length: int) -> memoryview:
 
 
 class CachePeer:
-    """A client for one job's objects in another node's cache. Thread-safe.
+    """A client that reads one job's packs, indexes and manifests from another node's cache. Thread-safe.
 
-    :param key: the job's key for that cache, in hex.
+    :param key: the secret, in hex, with which that node's cache server grants access to this job's data.
     """
 
     def __init__(self, job: str, host: str, port: int, key: str) -> None:

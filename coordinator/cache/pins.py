@@ -1,5 +1,5 @@
-"""Cache pins: the metadata with which a recovery restores a cached snapshot while the store is
-unreachable.
+"""The pin file, which marks a snapshot as complete in a node's cache. It holds the metadata with which a
+recovery restores that snapshot while the store is unreachable.
 """
 
 from __future__ import annotations
@@ -67,7 +67,9 @@ def _checksum(body: Any) -> str:
 
 
 def config_and_keys(store: Backend) -> dict[str, str]:
-    """Read the objects that are needed to open a repository, encoded for :attr:`CachePin.small`."""
+    """Read a repository's config and key objects, which are needed to open it. Return their content in
+    base64, by object name, as :attr:`CachePin.small` holds it.
+    """
     names = [layout.CONFIG, *(found.name for found in store.list(layout.KEYS))]
     return {name: b64encode(store.get_range(name)).decode() for name in names}
 

@@ -25,11 +25,15 @@ _STORE = ""
 
 @dataclass(frozen=True, slots=True)
 class CacheLocations:
-    """Where a job's objects are cached. Serialisable as JSON."""
+    """Which nodes cache each pack, index and manifest of a job's snapshots, and how to reach those nodes'
+    caches. Serialisable as JSON.
+    """
 
     job: str
     peers: dict[str, tuple[str, int, str]] = field(repr=False)
-    """The host, port and key of each node's cache server, by node name."""
+    """By node name: the host and port of the node's cache server, and the secret that grants access to this
+    job's data there.
+    """
     objects: dict[str, tuple[int, list[str]]]
     """By object name: its size in bytes, and the nodes that cache it."""
     small: dict[str, str] = field(default_factory=dict, repr=False)

@@ -13,7 +13,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 class CachedRepository(Repository):
     """A repository that also knows which nodes cache each snapshot.
 
-    :param whole: the cache locations of each snapshot that can be read without the store's index.
+    :param whole: by snapshot id, which nodes cache each of the snapshot's objects. It lists only the
+        snapshots whose chunks can be found through an index in the caches, without the store's index.
     """
 
     def __init__(

@@ -30,12 +30,13 @@ class CacheDamagedError(CwError):
 
 
 class WriteBehindBackend(ForwardingBackend):
-    """A backend for one `TreeWriter` that writes to the cache and uploads in the background.
+    """The storage backend through which a take stores one tree: it writes each object to the node's cache,
+    and uploads it to the store in the background.
 
-    Unlike with other backends, nothing is durable before :meth:`drain` returns.
+    Unlike with other backends, a written object is sure to be in the store only once :meth:`drain` returns.
 
-    The store still gets an index or manifest only after all packs before it. Once the cache fails, packs go
-    straight to the store.
+    An index or manifest is uploaded only after all packs that were written before it. After a write to the
+    cache has failed, packs go straight to the store.
     """
 
     def __init__(self, url: str, entry: CacheEntry) -> None:

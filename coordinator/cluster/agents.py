@@ -212,9 +212,10 @@ class AgentClient:
         return facts
 
     def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
-        """Ask what the node knows of a migration's outcome, and whether its tree still waits for that.
+        """Ask whether the node knows a migration to be committed or aborted, and whether the node's tree is
+        still paused, waiting for that outcome.
 
-        :param verdict: an outcome for the node to record, unless it has one.
+        :param verdict: an outcome for the node to record, unless it has recorded one already.
         """
         request = wire.SettleRequest(operation=operation, verdict=verdict)
         facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
@@ -254,7 +255,9 @@ class AgentClient:
             raise self.error_of(error) from error
 
     def error_of(self, error: grpc.RpcError) -> CwError:
-        """Convert a failed call into one of our errors."""
+        """Convert the error of a failed gRPC call into a `CwError`: the one that the agent raised, or one
+        saying that the agent is too old or unreachable.
+        """
         call: Any = error  # grpc.aio errors carry the call's status
         details = call.details() or ""
         if call.code() is grpc.StatusCode.FAILED_PRECONDITION:

@@ -27,8 +27,8 @@ _AT_ONCE = 128
 def ask_caches(
     cluster: Cluster, questions: Mapping[str, CacheQuestion], limit: timedelta
 ) -> dict[str, CacheAnswer | CwError]:
-    """Ask each node its question about its cache, and return its answer or error. Unlike with `ask_all`, a
-    signal ends the wait at once.
+    """Send each node's agent the request about its snapshot cache that `questions` has for that node, in
+    parallel. Return the answer or error by node. If a signal interrupts us, the calls are cancelled at once.
     """
 
     def one(node: str) -> CacheAnswer | CwError:
@@ -76,7 +76,9 @@ class CacheInventory:
         read on no node.
         """
         self.having: dict[tuple[str, int], list[str]] = {}
-        """The nodes that hold each object, by the object's name and size."""
+        """The nodes whose caches hold each pack, index or manifest. The key is the object's name and its size
+        in bytes.
+        """
         self._peers: dict[str, tuple[str, int, str]] = {}
         questions = {node: CacheLook(step="look", job=job) for node in nodes if node in cluster.nodes}
         for node, answer in ask_caches(cluster, questions, limit).items():
@@ -105,13 +107,16 @@ class CacheInventory:
                 self.damaged.add(entry["name"])
 
     def missing(self, pin: CachePin) -> list[str]:
-        """Return the objects of a snapshot that none of the nodes has."""
+        """Return the names of a cached snapshot's packs, indexes and manifests that are in none of the
+        answering nodes' caches.
+        """
         return [name for name, size in pin.objects.items() if (name, size) not in self.having]
 
     def locations(self, objects: Mapping[str, int]) -> CacheLocations:
-        """Return from which nodes these objects can be read.
+        """Return which nodes cache each of the given repository objects, such as packs, and how to reach
+        those nodes' caches.
 
-        :param objects: their sizes in bytes, by name.
+        :param objects: the size in bytes of each object, by its name.
         """
         found = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
         peers = {node: self._peers[node] for _, nodes in found.values() for node in nodes}

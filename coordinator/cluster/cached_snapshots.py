@@ -29,8 +29,8 @@ _IN_USE = "caches-in-use"
 
 
 def mark_caches_in_use(settings: Settings) -> None:
-    """Record in the state directory that caches are in use, so that later commands of this machine
-    ask them.
+    """Record in the state directory that the agents cache snapshots, so that later commands on this machine,
+    such as `list` and `rm`, also ask the agents for cached snapshots.
     """
     with suppress(OSError):
         (settings.state_dir / _IN_USE).touch(0o600)
@@ -45,8 +45,9 @@ def is_visible(commit: Commit) -> bool:
 def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Commit]) -> list[Commit]:
     """Sort durable snapshots and those that are only in the nodes' caches into one list, oldest first.
 
-    Each commit lists the snapshots before it. A durable one may lack a cached one in that list, but a cached
-    one lists all that were durable before it, so any that it omits is newer.
+    The order comes from each commit's list of the job's earlier snapshots. A durable snapshot's list may omit
+    an earlier one that is only cached. But a cached snapshot's list names every snapshot that was durable
+    before it, so a durable snapshot that is not in that list is the newer of the two.
     """
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
@@ -68,7 +69,9 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
 
 
 class CachedSnapshots:
-    """The snapshots of a job, or of all jobs, that are pinned in the caches of the cluster's nodes."""
+    """Lists, finds and deletes the snapshots, of one job or of all jobs, that the caches of the cluster's
+    nodes have marked as complete.
+    """
 
     def __init__(self, settings: Settings, job: str | None = None) -> None:
         self._inventory: CacheInventory | None = None

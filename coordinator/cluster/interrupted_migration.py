@@ -38,7 +38,9 @@ class SettledMigration:
 
     verdict: MigrationOutcome
     waiting: list[str]
-    """Nodes that have not confirmed that they applied the outcome."""
+    """The nodes that have not confirmed that they carried out the migration's commit or abort. Their trees
+    may still be paused.
+    """
     dead: list[str]
     """Nodes that are assumed dead, and did not answer."""
 
@@ -51,7 +53,8 @@ def settle(
     known: MigrationOutcome | None = None,
     assume_dead: Collection[str] = (),
 ) -> SettledMigration:
-    """Learn a migration's outcome, record it, and send it to every node. The caller holds the job's lock.
+    """Finish an interrupted migration: find out whether it was committed or aborted, write that into the
+    job's record, and send it to every node involved. The caller holds the job's lock.
 
     :param known: the outcome, if the caller knows it.
     :raises MigrationUndecidedError: no node that answers knows the outcome.
@@ -78,11 +81,12 @@ def settle(
 def _learn_outcome(
     migration: OpenMigration, clients: Mapping[str, AgentClient], assume_dead: Collection[str]
 ) -> str:
-    """Ask the nodes whether a migration was committed or aborted. The target node that records the commit
-    aborts the migration now if it has not committed it.
+    """Ask the nodes whether a migration was committed or aborted. One target node decides that; if it has not
+    committed yet, this question makes it abort.
 
-    A node records an outcome before it acts on it. So if that target is dead and no living node knows an
-    outcome, no living tree has seen the migrated trees run, and the originals may resume.
+    If that target is dead and no living node knows an outcome, the migration counts as aborted, and the
+    source trees may resume. That is safe because a node records an outcome before it acts on it: no living
+    tree can have talked to the migrated copies.
     """
     answers = ask_all(
         {

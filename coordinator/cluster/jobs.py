@@ -88,15 +88,18 @@ def refuse_if_running(
     *,
     patient: bool = True,
 ) -> Cluster:
-    """Ask the cluster whether an earlier incarnation of the job still runs, or another one is about to.
+    """Before a start or restore, check with the cluster's nodes that no earlier incarnation of the job still
+    runs, and that no other restore of it is under way.
 
-    :param nodes: where it ran. These must answer. All others are asked too, because another machine may have
-        migrated the job since; of those, the ones whose agent is merely slow must answer.
+    :param nodes: the nodes on which the job last ran. These must answer. All others are asked too, because a
+        command on another machine may have migrated the job since. Those may be unreachable, but one whose
+        agent is up and merely slow must answer.
     :param assume_dead: nodes that need not answer. If one does, its answer counts.
-    :param operation: the id of the restore that asks, which does not count as another one.
+    :param operation: the id of the caller's own restore, which is ignored.
     :param patient: False if nodes outside `nodes` need not answer, even if they are only slow.
     :return: the nodes that have answered.
-    :raises ClusterJobRunsError, NodesMayRunJobError, JobBeingRestoredError: it runs, may run, or will.
+    :raises ClusterJobRunsError, NodesMayRunJobError, JobBeingRestoredError: the job runs, may run, or is
+        being restored.
     """
     needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
     answers, slow = describe_nodes_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
@@ -135,7 +138,9 @@ def _refuse_if_restored(
 def describe_nodes(
     job: str, cluster: Cluster, needed: Collection[str]
 ) -> dict[str, wire.NodeFacts | CwError]:
-    """Ask every node about a job. Nodes that are not `needed` get a shorter timeout."""
+    """Ask every node's agent whether it runs or restores a job, and return the answer or error by node. Nodes
+    that are not in `needed` get a shorter timeout.
+    """
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
@@ -150,10 +155,10 @@ def describe_nodes(
 def describe_nodes_patiently(
     job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
-    """Ask every node about a job. Agents that are up but did not answer in time are asked again, with the
-    full timeout.
+    """Ask every node's agent whether it runs or restores a job. Agents that are up but did not answer in time
+    are asked again, with the full timeout.
 
-    :return: the answers, and the nodes that were too slow even then.
+    :return: the answer or error of each node, and the nodes that were too slow even the second time.
     """
 
     def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
@@ -174,7 +179,10 @@ def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
 
 
 def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | CwError]:
-    """Return each tree's state, or its node's error. In a stopped job, an unreachable tree counts as lost."""
+    """Ask the agents for the state of each tree of a job, such as running or ended. Return that state, or the
+    error of the tree's node. If the job was stopped, a tree on an unreachable node is reported as lost
+    instead.
+    """
     with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
         calls = {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
         answers = ask_all(calls, only_reads=True)
@@ -204,8 +212,9 @@ def current_tree_states(
 def is_stable(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> bool:
-    """Return whether a result of :func:`current_tree_states` still holds: no restore is under way or has
-    finished since, and the nodes answer as before.
+    """Return whether the job record and tree states that :func:`current_tree_states` returned are still up to
+    date: no restore of the job is under way or has finished since, and the nodes report the same states
+    again.
     """
     return not jobs.is_changing(job.id) and current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (
         job,
@@ -225,7 +234,8 @@ def note_if_ended(
 
 
 def may_run(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None]) -> bool:
-    """Return False only if a node says that its tree of the job does not run.
+    """Return whether a job may still be running on all its nodes: False only if a node says that its tree of
+    the job does not run.
 
     :param tell: receives the error of each node that does not answer.
     """

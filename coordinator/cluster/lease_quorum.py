@@ -78,8 +78,8 @@ class Quorum:
         question: LeaseChange,
         agrees: Callable[[LeaseState], bool] = lambda _: True,
     ) -> dict[str, WitnessReply]:
-        """Send a question, and return the replies so far as soon as a majority `agrees`, or else when all
-        calls have ended.
+        """Send a question about the job's lease to its witnesses, and return their replies by node. Return as
+        soon as the function `agrees` accepts the replies of a majority, or else when all calls have ended.
 
         :raises NoMajorityError: no majority has answered at all.
         """

@@ -77,7 +77,9 @@ class LeaseStatus:
     incarnation: int
     term: timedelta
     left: dict[int, float]
-    """Seconds that each tree may live without another renewal; 0 if its lease has run out."""
+    """By tree number: the seconds until the tree's lease runs out, unless it is renewed; 0 if it
+    has run out.
+    """
     silent_for: dict[int, float]
     silent_witnesses: list[str]
     """The witnesses that had not answered when the majority had. They may just be slower."""
@@ -86,13 +88,15 @@ class LeaseStatus:
     with the same incarnation number.
     """
     nodes: dict[int, str] = field(default_factory=dict)
-    """The node from which the witnesses last heard of each tree, by the tree's number."""
+    """By tree number: the node from which the witnesses last got a request to renew the tree's lease."""
 
 
 def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
-    """Return the status of the job's newest lease; None if it has none, or no majority answers.
+    """Ask the witnesses how long each tree has left on the job's newest lease. Return None if the job has no
+    lease, or no majority answers.
 
-    The lease may still be renewed, so this proves nothing. :func:`fence` does.
+    The lease may still be renewed, so this does not prove that a tree is dead. :func:`fence`, which stops the
+    renewals, does.
     """
     with suppress(NoMajorityError), quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
@@ -193,17 +197,19 @@ def acquire(
 
 
 def withdraw(quorum: Quorum, lease: Lease) -> None:
-    """Take back the lease of a failed operation, as far as the witnesses answer."""
+    """Tell the witnesses to drop the lease that a failed operation had acquired. It is no error if they do
+    not answer.
+    """
     with suppress(NoMajorityError):
         quorum.ask(lease.witnesses, {"withdraw": lease.serial})
         quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 
 
 def void_leases(job_id: str, awake: Cluster) -> None:
-    """Tell the witnesses that a job begins without a lease, so that an earlier run's lease is not taken for
-    its own.
+    """Tell the witnesses that a job now starts without a lease, so that the lease of an earlier run under the
+    same job id is not mistaken for the new run's.
 
-    :param awake: the nodes that have just answered.
+    :param awake: the nodes that have just answered; only witnesses among them are told.
     """
     if len(awake.witnesses) >= _FEWEST_WITNESSES:
         with quorum_of(job_id, awake) as quorum:

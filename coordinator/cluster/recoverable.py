@@ -74,11 +74,12 @@ def recovery_sources(
     *,
     members: Collection[str] | None = None,
 ) -> Iterator[RecoverySources]:
-    """Find the job's snapshots that the nodes `alive` and the store can provide.
+    """Find the snapshots from which a job can be recovered, in the store and in the caches of the nodes
+    `alive`. Yield them, newest first, with a repository to read them from.
 
     :param patience: how long to wait for the store if the caches have the newest snapshot.
-    :param members: the job's nodes, if they are not all of `alive`. A node that the job has left hears of no
-        later take, so its cache may be stale.
+    :param members: the job's nodes; None for all of `alive`. Later takes do not update the cache of a node
+        that the job has left, so that cache may be stale.
     :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
     """
     check_identity("job id", job)
@@ -125,17 +126,21 @@ def _list_store(url: str, job: str) -> _StoreListing:
 
 
 def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
-    """Return whether this cached snapshot is on a node that hears of the job's later takes. If so, a newer
-    snapshot would have removed it or marked it as superseded.
+    """Return whether a cached snapshot is on a node whose cache every later take of the job would have
+    updated. If so, the cache shows whether there is a newer snapshot: its take would have removed this one,
+    or flagged it as outdated.
 
-    The job's own nodes hear of them. For a job on a single, dead node, so does the node that kept the second
-    copy.
+    Takes update the caches of the job's own nodes (`members`). For a job on a single node, which is now dead,
+    they also updated the node that kept the second copy.
     """
     return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
 
 
 class _SnapshotSearch:
-    """Asks the store and the caches at once, and opens the repository from whichever answers."""
+    """Searches the store and the nodes' caches in parallel for the snapshots from which a job can be
+    recovered. If the store does not answer, it opens the repository with the cached copy of its config and
+    keys.
+    """
 
     def __init__(
         self,
@@ -245,7 +250,9 @@ class _SnapshotSearch:
     def _read_commits(
         self, listing: _StoreListing, commits: dict[str, Commit], faults: dict[str, str]
     ) -> None:
-        """Add the snapshots that only the store has."""
+        """Read the commits of the job's snapshots that are in the store but in no node's cache, and add them
+        to `commits`. For a damaged one, put the reason into `faults`.
+        """
         refs = [SnapshotRef(self._job, snapshot) for snapshot in listing.snapshots - commits.keys()]
         if not refs:
             return

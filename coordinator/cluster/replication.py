@@ -1,4 +1,6 @@
-"""Make a take recoverable: copy every object that it needs to the caches of two nodes, and pin it there."""
+"""Make a take's snapshot recoverable: copy each of its packs, indexes and manifests to the caches of two
+nodes, and mark it complete there, which protects it from eviction.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,9 @@ _PACKS_PER_INDEX = 64
 object fits into a message to an agent.
 """
 _Needs = dict[str, Counter[str]]
-"""For each repository object, by name: how many of its chunks the tree of each node needs."""
+"""By pack name, then by node name: how many of the pack's chunks belong to the snapshot of that
+node's tree.
+"""
 
 
 class Replication:

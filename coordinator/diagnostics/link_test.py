@@ -118,9 +118,10 @@ class LinkTestReport:
 
 
 def round_seconds(count: int, seconds: float) -> float:
-    """Return the time for each of `count` rounds in a test of `seconds`.
+    """Return the seconds that each round of a link test gets, if `count` rounds must fit into `seconds`. A
+    round measures several pairs of NICs at once.
 
-    :raises LinkTestTooShortError: it would be too short to measure anything.
+    :raises LinkTestTooShortError: a round would be too short to measure anything.
     """
     needed = math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
     if seconds < needed:
@@ -182,8 +183,8 @@ def run_link_test(
 
 
 def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault]:
-    """Yield a fault for each node that lacks a NIC that most nodes have. A NIC that is gone, or has lost its
-    address, is on no measured path.
+    """Yield a fault for each node that has no NIC in a subnet in which most nodes have one. The measurements
+    can't show this, because a NIC that is gone, or has lost its address, is not tested.
     """
     known = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
     for network, nics in networks.items():

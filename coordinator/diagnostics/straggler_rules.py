@@ -14,12 +14,12 @@ from typing import Any, Literal, NamedTuple
 SLICES = 20
 MIN_SECONDS = 5
 _LATE = 0.2
-"""The fraction of their time that other ranks must spend waiting for a rank before it counts as slow. Equally
-fast ranks that compete for busy CPUs reach 0.14.
+"""The fraction of their time that other ranks must spend waiting for a rank before it counts as slow. It must
+be above 0.14, which even equally fast ranks reach when they compete for busy CPUs.
 """
 _CLEAR = 3
-"""A factor against noise: a rank counts as steadily late only if the fraction of time that others wait for it
-is this many times its median deviation between time slices.
+"""The signal-to-noise ratio at which a rank counts as steadily late. The signal is the fraction of time that
+other ranks wait for it; the noise is that fraction's median deviation between slices of the observed time.
 """
 _SLOWER = 8
 _BUSY = 0.2
@@ -113,8 +113,9 @@ class _RankSplit:
     waiting: list[RankId]
     share: float
     with_longest: float
-    """The widest gap between the ranks' times inside collectives, as a fraction of the whole observed time.
-    Unlike `share`, it includes the longest time slice, which may hold a take's pause.
+    """The fraction of the whole observed time that the other ranks waited for the late ones in NCCL
+    collectives. That time is cut into slices. This figure includes the longest slice, which the field `share`
+    leaves out because it may hold a take's pause.
     """
     steady: bool
     collectives: int
@@ -185,9 +186,11 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
 
 
 def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
-    """Return the ranks whose waiting times were compared with those of `rank`, in a shared communicator or
-    through other ranks. A job counts as even only if these are all ranks, because the ranks of a slow node
-    look equal among themselves.
+    """Return the ranks whose waiting times were compared with those of `rank`: those that share an NCCL
+    communicator with it, directly or through other ranks.
+
+    A job is reported as having no slow rank only if this covers all its ranks, because the ranks of a slow
+    node look equally fast when compared only with each other.
     """
     found, before = {rank}, 0
     while len(found) > before:

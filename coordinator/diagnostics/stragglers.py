@@ -68,9 +68,10 @@ def recent_straggler(job: ClusterJob, cluster: Cluster, seconds: float) -> Strag
 
 
 def straggler_of(trees: Sequence[tuple[str, WaitsAnswer]]) -> Straggler:
-    """Find the straggler in the wait times of all trees.
+    """Return the rank, node or link that slows a job, from the timings of NCCL collectives and network
+    connections that its trees have reported.
 
-    :param trees: each tree's node, and the wait times that it has reported.
+    :param trees: each tree's node, and the timings of its processes.
     """
     if silent := [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]:
         return unknown(*silent)

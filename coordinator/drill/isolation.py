@@ -81,11 +81,12 @@ def paths_to_protect(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]
 
 
 def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtection]:
-    """Protect all files of this machine from this process and its children.
+    """Keep this process and its children from changing this machine's files: their writes go to overlays in
+    memory, and a file system that can't have an overlay becomes read-only.
 
-    :param memory: an empty folder that gets the tmpfs with what is written.
+    :param memory: an empty folder, on which the tmpfs that receives the writes is mounted.
     :param shared: folders that are left as they are: what is written there stays.
-    :returns: how each path is protected.
+    :returns: for each protected path, whether it got an overlay or is read-only.
     :raises NotIsolatedError: a path can't be protected.
     """
     roots = [entry.path for entry in os.scandir("/") if entry.is_dir(follow_symlinks=False)]

@@ -1,4 +1,4 @@
-"""Drill a multi-node job on a lab inside the drill's isolation."""
+"""Run the drill of a multi-node job on a lab that is created inside the drill's own namespaces."""
 
 from __future__ import annotations
 
@@ -63,10 +63,12 @@ def local_copy(repository: Repository, commit: Commit, folder: Path, settings: S
 def restore_on_lab(
     commit: Commit, repository: Repository, settings: Settings
 ) -> tuple[list[JobStore], list[str]]:
-    """Restore a job on a new lab with one node per tree. Call only in isolation.
+    """Restore a job on a new lab with one node per tree. Call this only inside a drill's own namespaces.
 
-    :param settings: name the repository as the nodes reach it.
-    :returns: the records of its trees, and files that had to be used as they are now.
+    :param settings: the settings for the restore. Their repository must be one that the lab's nodes can
+        reach.
+    :returns: the job records of each tree, and a message for each file that has changed since the snapshot
+        and was used as it is now.
     """
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
     words = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]

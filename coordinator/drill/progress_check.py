@@ -114,8 +114,8 @@ def _rank(member: TreeProcess) -> int | None:
 
 
 def _cpu_seconds(members: Sequence[TreeProcess]) -> float:
-    """Return the CPU seconds that processes have used, to the nanosecond: a rank that only waits wakes
-    rarely.
+    """Return the total CPU seconds that these processes have used. They are read in nanoseconds, from
+    schedstat, because a rank that mostly sleeps uses very little.
     """
     total = 0
     for member in members:

@@ -208,6 +208,8 @@ def _delete_old_drills(drills: Path) -> None:
 
 
 def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Return the job's network addresses."""
+    """Return the local IP addresses of a job's TCP and UDP sockets, except loopback and wildcard ones. A
+    drill adds them to its network namespace.
+    """
     found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
     return {address for address in found if address and not address.startswith(_NON_ROUTABLE)}

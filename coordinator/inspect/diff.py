@@ -61,7 +61,9 @@ class SnapshotDiff:
 
     trees: tuple[TreeDiff, ...]
     pages: PageDiff
-    """The page counts summed over all processes. A shared page counts once for each process."""
+    """The result of comparing the two snapshots' memory pages, as counts summed over all processes. A page
+    that several processes share counts once for each.
+    """
     chunks: ChunkDiff
 
     def to_json(self) -> dict[str, Any]:

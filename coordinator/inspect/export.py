@@ -145,7 +145,9 @@ def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
 def _export_tree(
     reader: TreeReader, plain: CriuExport, threads: int, progress: Callable[[int, int], None]
 ) -> None:
-    """Export one tree. criu's images come first because they say where the memory belongs."""
+    """Write one tree of a snapshot as images that plain criu can restore. The skeleton's images are written
+    first, because they say where in the exported files each page of memory belongs.
+    """
     sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
     with ExitStack() as stack:
         files = {name: stack.enter_context(closing(s)) for name, s in plain.file_sinks(sizes).items()}

@@ -73,8 +73,8 @@ class _OverviewReader:
         self._on_nodes: list[ClusterJob] = []
         self._owners: dict[str, str] = {}
         self._begun: dict[str, float] = {}
-        """When the take of each snapshot began. The commit's own time is later: it is written after the
-        upload.
+        """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
+        later, because that is written after the upload.
         """
         self._unread: list[str] = []
         self._redactor = Redactor()

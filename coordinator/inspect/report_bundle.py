@@ -103,7 +103,9 @@ def head_and_tail(path: Path, most: int = MAX_LOG_BYTES) -> str:
 
 
 def make_report(folder: Path, settings: Settings, *, log_most: int = MAX_LOG_BYTES) -> ReportBundle:
-    """Collect everything about the operation whose record is in `folder`."""
+    """Collect the files of a bug report about the operation whose record is in `folder`, with
+    secrets hidden.
+    """
     return _ReportBuilder(folder, settings, log_most).make()
 
 
@@ -220,7 +222,7 @@ def _process(member: trees.TreeProcess) -> dict[str, Any]:
 
 
 def _variables() -> dict[str, str]:
-    """Return the variables that control cw-snapshot and criu."""
+    """Return this process's environment variables that affect cw-snapshot and criu, for a bug report."""
     prefixes = ("CW_", "CRIU_", "PYTHON", "LD_", "LANG", "LC_")
     return {name: value for name, value in sorted(os.environ.items()) if name.startswith(prefixes)}
 

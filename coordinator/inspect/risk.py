@@ -86,7 +86,9 @@ class JobOverview:
 
     @property
     def newest(self) -> TimelineEvent | None:
-        """Return the newest good snapshot."""
+        """Return the job's newest snapshot that is neither damaged nor marked as bad; None if there
+        is none.
+        """
         return next((s for s in reversed(self.snapshots or []) if not s.failed), None)
 
 
@@ -193,5 +195,8 @@ def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
 
 
 def by_urgency(risk: Risk) -> tuple[RiskLevel, bool, float, str]:
-    """Return the sort key of a job: by level, then dead jobs and unknown losses, then the largest losses."""
+    """Return the key that sorts jobs on the status page. The most urgent risk level comes first. Within a
+    level, jobs that are dead or whose possible loss of work is unknown come first, then those that a failure
+    would cost the most work.
+    """
     return risk.level, risk.loss is not None, -risk.node_seconds, risk.job.id

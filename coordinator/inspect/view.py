@@ -49,16 +49,17 @@ class TreeView:
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
     streams: tuple[PageSpans, ...]
-    """For each piece of content that the tree's manifest lists (a process's memory, an image, a file): its
-    page ranges and the chunks that hold them.
+    """By the name of each thing that the tree's manifest lists (a process's memory, a criu image, a stored
+    file): its page ranges and the chunks that hold them.
     """
 
 
 def load_views(
     repository: Repository, first: Commit, second: Commit, *, threads: int
 ) -> tuple[list[TreeView], list[TreeView]]:
-    """Load the trees of two snapshots for comparison, with equal chunks given equal numbers in both. Of the
-    stored data, only small criu images are read, and no pages.
+    """Load the trees of two snapshots for comparison. Each distinct chunk gets a number, the same in both
+    snapshots, so that memory can be compared by these numbers. Only small criu images are fetched, and no
+    pages.
     """
     index = repository.load_index()
     commits = (first, second)

@@ -36,7 +36,9 @@ class JobEnvironment:
 
 @dataclass(frozen=True, slots=True)
 class JobReport:
-    """The result of a start or stop. Local and cluster jobs have different JSON documents."""
+    """The result of starting or stopping a job, as a JSON document for --json and as text. The document's
+    fields differ between local and cluster jobs.
+    """
 
     document: dict[str, Any]
     text: str

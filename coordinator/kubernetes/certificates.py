@@ -23,7 +23,9 @@ from cw_snapshot.coordinator.protocol.tls import COORDINATOR, CertificateError, 
 
 
 def issue(authority: Path, authority_key: Path, node: str, folder: Path) -> None:
-    """Write `ca.pem`, and the .pem and .key of `node` and `coordinator`. They expire with the authority.
+    """Write the TLS files of an agent's pod into `folder`: the certificate authority's `ca.pem`, and a new
+    certificate (.pem) and private key (.key) for each of its two roles, `node` and `coordinator`. The
+    certificates expire when the authority's does.
 
     :raises CertificateError: the authority is unreadable, has expired, or can't sign.
     """

@@ -40,7 +40,9 @@ def addresses_of(slices: Any) -> dict[str, str]:
 
 
 class ClusterFileWriter:
-    """Maintains `cluster.json` in the folder that holds the files from :mod:`certificates`."""
+    """Keeps the cluster file, `cluster.json`, up to date with the addresses of the agents' pods. The file is
+    in the folder that holds this pod's TLS certificates (:mod:`certificates`).
+    """
 
     def __init__(self, api: KubernetesApi, namespace: str, service: str, folder: Path) -> None:
         self._api = api

@@ -9,8 +9,8 @@ from typing import Any
 _JOBSET = "jobset.sigs.k8s.io/jobset-name"
 CORDON = "node.kubernetes.io/unschedulable"
 _DRAINS = frozenset(("karpenter.sh/disrupted", "karpenter.sh/disruption", "ToBeDeletedByClusterAutoscaler"))
-"""The taints with which Karpenter (since and before 1.0) and the cluster autoscaler drain a node, without a
-cordon.
+"""The keys of the taints that show that an autoscaler is draining a node: Karpenter's (one since its version
+1.0, one before) and the cluster autoscaler's. These drain a node without cordoning it.
 """
 
 

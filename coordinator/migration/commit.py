@@ -51,8 +51,8 @@ class TwoPhaseCommit:
         return self._open is not None
 
     def prepare(self, migration: OpenMigration) -> None:
-        """Record the migration before any node prepares its commit (phase YIELD), so that a later command can
-        finish it.
+        """Record in the state directory that a migration is about to commit, so that a later command can
+        finish it if this one dies. Call it before the phase YIELD, in which the nodes prepare the commit.
         """
         self._jobs.save_migration(migration)
         self._open = migration
@@ -65,10 +65,12 @@ class TwoPhaseCommit:
         self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
 
     def conclude(self, barrier: Barrier, *, committed: bool) -> SettledMigration | None:
-        """Close the migration's record. If its phases ended early, first send the outcome to every node.
+        """Close the state directory's record of the unfinished migration. If the migration did not get
+        through all its phases, first tell every node whether it was committed or aborted.
 
-        :param committed: the destination that records the outcome has confirmed the commit.
-        :returns: how it was settled; None if all phases were done, or no node was asked to prepare.
+        :param committed: the destination node that decides the outcome has confirmed the commit.
+        :returns: the outcome, and the nodes that have not confirmed it; None if all phases were done, or no
+            node was asked to prepare the commit.
         :raises MigrationUndecidedError: no node that answers knows the outcome.
         """
         if self._open is None:
@@ -86,12 +88,12 @@ class TwoPhaseCommit:
 
 
 def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
-    """Check that the job's nodes have carried out the migration's commit or abort. Return notes on other
-    nodes that have not.
+    """Check that the nodes on which the job is to run have carried out the migration's commit or abort.
+    Return a message for each other node that has not, and so may still hold a paused copy of a tree.
 
-    :param job: its record after the outcome.
-    :raises MigrationUnfinishedError: a node that the job needs may not know the outcome.
-    :raises MigratedTreeLostError: such a node is dead.
+    :param job: the job's record after the commit or abort.
+    :raises MigrationUnfinishedError: a node of the job may not know the outcome.
+    :raises MigratedTreeLostError: a node of the job is dead.
     """
     state = "was migrated" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
     if lost := [node for node in settled.dead if node in job.nodes]:

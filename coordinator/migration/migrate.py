@@ -71,8 +71,9 @@ def migrate(
 ) -> MigrationReport:
     """Migrate all trees of the source nodes at once; with `plan_only`, only report what would happen.
 
-    :raises CwError: after exit codes 2 to 4 the job runs where it was. With 10 it waits or is harmed, and the
-        message says what to do.
+    :raises CwError: the migration failed. If the error's exit code is 2, 3 or 4 (wrong usage, refused,
+        aborted), the job still runs on its old nodes. If it is 10, the job is still paused or is harmed, and
+        the message says what to do.
     """
     return with_retries(partial(_attempt, request, executor, progress, plan_only=plan_only))
 
@@ -135,7 +136,9 @@ class _Migration:
         self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
         self._nodes = [*job.nodes, *self._to.values()]
         self._before = participant_names(job.nodes)
-        """The participant that has each tree before the migration."""
+        """By tree number: the name of the participant that acts for the tree on the node where it runs before
+        the migration.
+        """
         self._after = participant_names([moves.get(node, node) for node in job.nodes])
         self._decider = self._to[min(self._to)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
@@ -281,7 +284,9 @@ class _Migration:
         return [Finding("pause-too-long", Severity.REFUSAL, what, evidence, fix)]
 
     def _update_report(self) -> None:
-        """Bring the report up to date."""
+        """Copy what the participants have reported so far, such as findings and phase times, into the
+        migration's report.
+        """
         done, report = self._done, self._report
         report.phase_seconds = done.durations
         results = [

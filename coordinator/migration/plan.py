@@ -44,7 +44,7 @@ class MigrationRequest:
     job: str
     sources: Sequence[str]
     destinations: Sequence[str] = ()
-    """One node for each source; empty to choose spares."""
+    """The node to migrate to for each source node, in the same order; empty to choose spares."""
     interface: str | None = None
     """The network interface over which the source nodes send the pages; None for the first that is not for
     management.
@@ -103,7 +103,7 @@ class MigrationReport:
     snapshot: str | None = None
     """The snapshot from which the job was restarted, if it could not be migrated live."""
     retries: list[dict[str, str]] = field(default_factory=list)
-    """What ended each earlier attempt."""
+    """The error that ended each earlier, failed attempt at this migration."""
 
     @property
     def predicted_pause_seconds(self) -> float | None:

@@ -1,8 +1,9 @@
-"""Compute which addresses each tree must rewrite, translate and redirect in a migration. This module does no
-I/O.
+"""Compute how a job's connections follow its migrating trees to their new IP addresses: which addresses
+change in those trees' criu images, and which address translations and port redirections each tree needs. This
+module does no I/O.
 
-The remote addresses that it gets are already resolved to real ones
-(snapshot/network/translation/real_addresses.py), so each means one node.
+The peer addresses in its input have earlier translations undone already
+(snapshot/network/translation/real_addresses.py), so each identifies one node.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from cw_snapshot.snapshot.tcp import in_transit
 from cw_snapshot.snapshot.tcp.in_transit import InTransitEnd
 
 Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
-"""The sockets of each migrating tree, as snapshot/metadata/describe.py lists them."""
+"""By tree number: a JSON description of each socket of a migrating tree, as snapshot/metadata/describe.py
+makes it.
+"""
 
 _ANY = str(ip_address(0))
 _CONNECTING = f"{TcpState.SYN_SENT:d}"
@@ -40,16 +43,19 @@ class _RoutingInputs:
     sockets: Sockets
     after: ClusterJob
     peers: dict[str, list[Flow]]
-    """TCP connections to migrating trees as their other ends see them, by those ends' address."""
+    """The TCP connections of the migrating trees, each written from the peer's side (the peer's address and
+    port as the local ones). The key is the peer's IP address.
+    """
     outside: dict[int, list[Flow]]
     """The TCP connections of each migrating tree to peers outside the job, which the migration resets."""
 
 
 class Rerouting:
-    """Computes the address changes of one migration.
+    """Computes how a job's IP addresses change in one migration, and how each tree must translate them to
+    keep its connections.
 
     :param moves: the destination of each source node.
-    :param interfaces: of the job's nodes and the destinations.
+    :param interfaces: by node, the network interfaces and addresses of the job's nodes and the destinations.
     """
 
     def __init__(
@@ -123,10 +129,12 @@ class Rerouting:
                 yield flow
 
     def refuse_lost(self, sockets: Sockets, ends: Sequence[InTransitEnd]) -> list[str]:
-        """Check that the migration loses no TCP connection within the job, from the dumped trees' sockets and
-        the connection ends that criu could not dump (not yet accepted, or closed).
+        """Check that the migration loses no TCP connection between processes of the job.
 
-        :returns: the connections to the outside, which the migration would reset.
+        :param sockets: the sockets that criu has dumped, by migrating tree.
+        :param ends: the connection ends that criu could not dump, because they are not yet accepted, or
+            closed.
+        :returns: a line for each connection to a process outside the job, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
         """
         ours = {address for node in self._job.nodes for address in self._addresses[node]}
@@ -144,8 +152,8 @@ class Rerouting:
         return held + in_transit.evidence_lines(queued)
 
     def routes(self, tree: int, sockets: Sockets) -> RouteChanges:
-        """Return the changes that one tree of the job, migrating or not, must make to its address
-        translation.
+        """Return how one tree of the job, migrating or not, must change its network address translation, so
+        that its connections keep working once the migrating trees have their new IP addresses.
         """
         survey, moving = self._inputs(sockets), self._job.nodes[tree] in self._moves
         here = self._addresses[survey.after.nodes[tree]]

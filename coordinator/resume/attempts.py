@@ -1,9 +1,11 @@
 """Resume a job or start it, so that it survives being requeued.
 
-The newest good snapshot is restored. A damaged one is marked, and the next older one is tried. One that criu
-can't restore is marked only if an older one works: otherwise criu or this machine may be at fault. A job
-starts from scratch only when no remaining snapshot could be good. If one is refused because of its
-environment, or the store is unreachable, starting over would discard work.
+The newest snapshot that is not marked as bad is restored. A damaged one is marked as bad, and the next older
+one is tried. One that criu can't restore is marked only if an older one works: otherwise criu or this machine
+may be at fault.
+
+A job starts from scratch only when no remaining snapshot could be good. If a snapshot is refused because
+files or the machine do not fit, or the store is unreachable, nothing is started: that would discard work.
 """
 
 from __future__ import annotations
@@ -111,14 +113,16 @@ def resume(
     *,
     strict: bool = False,
 ) -> ResumeResult:
-    """Restore the newest good snapshot of a job, if there is one.
+    """Restore the newest snapshot of a job that is not marked as bad, if there is one. If that fails, try
+    older ones.
 
-    :param restore: brings a job back, or raises and leaves nothing behind.
+    :param restore: restores the job from one snapshot, or raises and leaves nothing behind.
     :param log: receives each snapshot's failure before the next is tried.
-    :param owner: the job's owner. None means the only owner that the id has had, or else root.
-    :raises CwError: the job runs, or may; or another version of cw-snapshot has made a snapshot.
+    :param owner: the job's owner. None means the owner of the job's snapshots if they all have the same, or
+        else root.
+    :raises CwError: the job runs, or may; or a snapshot needs another version of cw-snapshot.
     :raises NotResumedError, StrictlyNotResumedError: nothing was restored, and a fresh start would lose work.
-    :raises OtherOwnersSnapshotsError: see :func:`newest_good`.
+    :raises OtherOwnersSnapshotsError: only other owners have snapshots under this job id.
     :raises StoreError: the store does not answer.
     """
     found, refused, dead = ResumeResult(job), list[str](), dict[SnapshotRef, dict[str, Any]]()
@@ -188,9 +192,10 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
 
 
 def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
-    """Return whether this machine sees every object that a snapshot needs.
+    """Return whether every manifest and pack that a snapshot needs is in the store as this machine sees it.
 
-    If so, a node that misses one is using another store, for example because a share is not mounted.
+    If so, a node that reports one as missing is looking at another store, for example because a network file
+    system is not mounted there.
     """
     try:
         for node in repository.read_commit(ref).nodes:

@@ -18,7 +18,9 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 T = TypeVar("T")
 
 _POLL_INTERVAL = timedelta(milliseconds=200)
-"""How often to check whether the job still runs, and whether another thread got the signal."""
+"""How often, while waiting for a preemption notice, to check whether the job still runs, and whether the
+notice's signal was delivered to another thread.
+"""
 _FIRST_FORECAST = timedelta(seconds=10)
 """The first delay before we estimate again whether a take would fit into the grace period of a preemption.
 Jobs grow, mostly in their first minutes.
@@ -63,7 +65,7 @@ class PreemptionNotice:
 
     @classmethod
     def parse(cls, name: str, grace: str, log: Callable[[str], None]) -> PreemptionNotice:
-        """Parse values such as `USR1` and `60s`.
+        """Build a notice from the name of its signal, such as `USR1`, and its grace period, such as `60s`.
 
         :raises UsageError: a value is invalid.
         """
@@ -76,7 +78,9 @@ class PreemptionNotice:
             raise UsageError(what=f"--notice-period: {error}") from error
 
     def listen(self) -> None:
-        """From now on, record the signal instead of exiting. It may come early or repeatedly."""
+        """Install a handler that records the arrival of the preemption signal, which would otherwise end this
+        process. The signal may then come before :meth:`wait` is called, or repeatedly.
+        """
         signal.signal(self.number, lambda *_: self._came.set())
 
     def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
@@ -102,7 +106,8 @@ class PreemptionNotice:
                 return False
 
     def retry_take(self, take: Callable[[], T]) -> T:
-        """Retry the take during the grace period, as long as that may help.
+        """Call `take` and return its result. After a failure that may pass, such as a busy job or an
+        unreachable store, call it again until the preemption's grace period is over.
 
         :raises CwError: why the last take did not succeed.
         """

@@ -46,7 +46,9 @@ class SupervisedJob:
     """The offset in the log at which this incarnation's output begins; None for the log's present end."""
 
     def _assumed_dead(self) -> list[str]:
-        """Return the nodes that count as dead if they don't answer."""
+        """Return the nodes that count as dead if they don't answer: after the scheduler has requeued the job,
+        those outside its new allocation; otherwise none.
+        """
         if not self.requeued or (nodes := self.handle.target_nodes) is None:
             return []
         return [node for node in self.handle.environment.load_cluster().nodes if node not in nodes]
