@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class TakePlan:
-    """What a take would find and cost."""
+    """The result of `take --plan`: each tree's preflight findings, and the predicted pause and size of its
+    take.
+    """
 
     job: str
     nodes: dict[str, TreeReportJson] = field(default_factory=dict)
@@ -30,11 +32,15 @@ class TakePlan:
     the tree's number if a node has several.
     """
     local: TreeTakeReport | None = None
-    """The tree's detailed report, if the tree is on this machine."""
+    """The detailed predictions for the job's only tree, if the dry run ran in this process; None for a job on
+    a cluster.
+    """
 
     @property
     def pause_seconds(self) -> float:
-        """The predicted pause: that of the slowest tree, because all stay paused until it has its shadows."""
+        """The job's predicted pause: the longest of any tree, because all trees stay paused until the slowest
+        has made its shadows.
+        """
         return max(float(predicted["pause_seconds"]) for predicted in self._predictions)
 
     @property
@@ -59,7 +65,9 @@ class TakePlan:
 
 @dataclass(slots=True)
 class TakeReport:
-    """The result of a take, as far as it got."""
+    """The result of a take of a whole job: its snapshot id, timings and findings. If the take failed, what it
+    did not get to measure keeps its default value.
+    """
 
     job: str
     snapshot: str = ""
@@ -69,24 +77,32 @@ class TakeReport:
     paused_at: float | None = None
     """When the participants were told to stop, in seconds since the epoch."""
     node_times: dict[str, dict[str, float]] = field(default_factory=dict)
-    """For each participant, the seconds after its own stop at which it reached each point of the pause."""
+    """Maps each participant to the times of the events in its pause: by event name, the seconds since its
+    tree was stopped.
+    """
     node_facts: dict[str, TakenTree] = field(default_factory=dict)
     phase_ends: dict[str, float] = field(default_factory=dict)
-    """Seconds from the start until all participants had finished each phase."""
+    """Maps each phase's name to the seconds from the start of the take's first phase until all participants
+    had finished this one.
+    """
     phase_durations: dict[str, float] = field(default_factory=dict)
     durable_seconds: float = 0.0
     recoverable_seconds: float | None = None
     """Seconds until the snapshot was in the caches of two nodes; None if it was not cached."""
     stopped_job: bool = False
     retries: list[dict[str, str]] = field(default_factory=list)
-    """What ended each earlier attempt."""
+    """The error `code` and `message` of each earlier attempt at this take that failed and was repeated."""
     notes: list[str] = field(default_factory=list)
     local: TreeTakeReport | None = None
-    """The tree's detailed report, if the tree is on this machine."""
+    """The detailed report of the job's only tree, if the take ran in this process; None for a job on a
+    cluster.
+    """
 
     @property
     def findings(self) -> list[Finding]:
-        """The findings of all trees; in a cluster the evidence names the node."""
+        """The findings of all trees. For a job on a cluster, each finding's `evidence` text names the node
+        that it comes from.
+        """
         if self.local:
             return self.local.findings
         return [
@@ -101,7 +117,9 @@ class TakeReport:
 
     @property
     def pages(self) -> dict[str, int]:
-        """The page counters of all trees, added up."""
+        """How many bytes and chunks the take read, found to be zero or duplicate, and stored, summed over all
+        trees. The keys are the fields of `WriteStats`.
+        """
         stats: list[Mapping[str, Any]] = [facts["stats"] for facts in self.node_facts.values()]
         return {key: sum(one[key] for one in stats) for key in stats[0]} if stats else {}
 
@@ -141,7 +159,9 @@ class TakeReport:
 
 @dataclass(slots=True)
 class RestoreReport:
-    """The result of a restore, as far as it got."""
+    """The result of a restore of a whole job: its new incarnation, nodes and timings. If the restore failed,
+    what it did not get to measure keeps its default value.
+    """
 
     job: str
     snapshot: str
@@ -160,7 +180,9 @@ class RestoreReport:
 
     @property
     def log_begin(self) -> int | None:
-        """Offset of this incarnation's output in the job's log; None where each tree has a log."""
+        """The byte offset in the job's log at which the restored incarnation's output begins; None on a
+        cluster, where each tree has its own log.
+        """
         return None if self.in_cluster else sum(facts["log_begin"] for facts in self.node_facts.values())
 
     def to_json(self) -> dict[str, Any]:

@@ -62,12 +62,14 @@ from cw_snapshot.snapshot.tuning.inherited import InheritedSettings
 
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile("_(AUDIT_|STRICT_START|TRUSTED_OWNERS)")
-"""Matches the variable names of the settings that an agent passes on to its workers, wherever it has read
-them from: the audit trail's, `strict_start` and `trusted_owners`.
+"""Matches the names of the environment variables through which an agent passes some of its own settings on to
+its workers: those of the audit trail, `strict_start` and `trusted_owners`.
 """
 _S3 = ("cw_snapshot.storage.backends.s3",)
 CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
-"""The caller of the gRPC call that this thread is answering."""
+"""Who made the gRPC call that this thread is answering: the client's address, and the user for whom
+it acts.
+"""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
 """Limits for users other than root: the longest wait of `stop` before SIGKILL, and the most bytes that `logs
 --tail` searches. Their calls must not occupy an agent's thread for long.
@@ -112,7 +114,7 @@ class WorkerDiedError(CwError):
 
 
 class Agent:
-    """Answers the calls of `agent.proto`.
+    """A node's agent: it implements the gRPC methods of `agent.proto`, which coordinators call.
 
     :param node: its name in the cluster.
     """
@@ -173,10 +175,11 @@ class Agent:
         return {**caller, **told, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
-        """Describe this node, and say whether `request.job` runs here.
+        """Return this node's name, version, addresses and running jobs, and which trees of `request.job` run
+        here.
 
-        That comes from the job's own records, not from the state directory's index of running jobs. If one of
-        them is damaged the call fails, since a wrong "no" could start the job twice.
+        Whether that job runs is read from its own records, not from the state directory's index of running
+        jobs. If a record is damaged the call fails, since a wrong "no" could start the job twice.
         """
         state_dir, job = self._settings.state_dir, request.job
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
@@ -303,7 +306,8 @@ class Agent:
     def operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext
     ) -> Iterator[wire.FromNode]:
-        """Hand an operation to its own worker and relay the messages.
+        """Start a worker for this node's part of a take, restore or migration, and relay the messages between
+        that worker and the coordinator.
 
         After the worker has reported a failure, the call stays open until the coordinator stops sending: if
         one of its writes meets the end of the call, grpc.aio reports an internal error instead of our status

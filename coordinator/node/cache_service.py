@@ -66,10 +66,11 @@ def start(node: str, settings: Settings, address: str) -> None:
 
 
 def sweep(cache: NodeCache, state_dir: Path, now: float) -> None:
-    """Expire the cached snapshots of jobs that don't run here.
+    """Expire the snapshots in this node's cache whose jobs don't run here: first allow their eviction, later
+    remove them.
 
     They are kept for hours, because a job that waits for its recovery looks like one that has failed. The
-    modification time of a cached snapshot's pin file says when its job was last seen running.
+    modification time of each cached snapshot's pin.json says when its job was last seen running.
     """
     with cache.locked():
         for entry in cache.entries():
@@ -96,8 +97,8 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
 
 
 def answer(node: str, settings: Settings, question: CacheQuestion) -> CacheAnswer:
-    """Do what a coordinator's question asks of this node's cache: list, store, fetch, pin, flag or remove
-    cached data.
+    """Carry out a coordinator's request to this node's cache of snapshots: list the cached snapshots, add
+    data to one, protect one from eviction, or mark or remove some.
     """
     if question["step"] == "look":
         return _look(node, settings, question)
@@ -136,7 +137,9 @@ def _put(node: str, settings: Settings, question: CachePut) -> None:
 
 
 def _fill(node: str, settings: Settings, question: CacheFill) -> None:
-    """Fetch objects into a cache entry: from other nodes' caches, or from the store if none has them."""
+    """Copy the repository objects of one snapshot that this node's cache lacks into it: from other nodes'
+    caches, or from the store if none has them.
+    """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     where = CacheLocations(**question["where"])
     with entry.in_use(), closing(NearestFirstBackend(question["store"], where)) as source:
@@ -161,7 +164,9 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
 
 
 def _settle(node: str, settings: Settings, question: CacheSettle) -> None:
-    """Remove some of a job's cache entries, and flag others as durable or superseded."""
+    """Remove some of a job's snapshots from this node's cache. Mark others as durable, or as `superseded`: a
+    newer snapshot is durable, so they may be evicted.
+    """
     cache = NodeCache.of(node, settings)
     with cache.locked():
         for entry in cache.entries(question["job"]):

@@ -1,5 +1,5 @@
-"""Keep a job that an ordinary user starts or restores through the agent within that user's own
-confinement.
+"""Keep a job that an ordinary user starts or restores through the agent from escaping that user's own
+cgroups, resource limits, namespaces and seccomp filters.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def _differs(peer: SocketPeer, link: str) -> bool:
 
 
 def refuse_non_local_user(peer: SocketPeer) -> None:
-    """Check that the caller is an ordinary user of this machine. Inside a container, a uid does not mean such
-    a user.
+    """Check that the process that calls the agent over its unix socket belongs to an ordinary user of this
+    machine. Callers in containers are refused, since their uids need not be this machine's users.
 
     :raises CallerRefusedError: the caller is in a container or a job, is root, or has several uids.
     """
@@ -74,7 +74,9 @@ def refuse_sandbox(peer: SocketPeer) -> None:
 
 
 def join_cgroups(peer: SocketPeer) -> None:
-    """Move this process into all of the caller's control groups, where `sudo` would have left it."""
+    """Move this process into all cgroups of the user's process that called the agent, so that the user's
+    limits apply to it, as they would under `sudo`.
+    """
     theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
     peer.confirm()
     mounted, ours = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text()), Path("/proc/self/cgroup")
@@ -86,7 +88,9 @@ def join_cgroups(peer: SocketPeer) -> None:
 
 
 def caller_context_of(peer: SocketPeer, folder: int, environment: Mapping[str, str]) -> CallerContext:
-    """Return what a job inherits from this caller: folder, environment, groups, limits and priorities."""
+    """Return what a job inherits from the user's process that asked the agent to run it: working directory,
+    environment, groups, resource limits and priorities.
+    """
     found = inherited.of_process(peer.pid)
     peer.confirm()
     return CallerContext(peer.pid, folder, environment, found, peer.gid, peer.groups)

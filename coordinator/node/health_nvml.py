@@ -23,7 +23,9 @@ _CORRECTED, _VOLATILE = 0, 0
 _DIE, _SLOWDOWN = 0, 1
 _XID_EVENT = 8
 _SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
-"""NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT and NVML_FI_DEV_GET_GPU_RECOVERY_ACTION."""
+"""NVML's field ids for the temperature margin at which a GPU throttles itself, and for the action that a
+faulty GPU needs: NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT and NVML_FI_DEV_GET_GPU_RECOVERY_ACTION.
+"""
 _MOST_EVENTS = 1000
 """The maximum number of NVML events, such as Xid errors, in one reading. A broken GPU can raise them without
 end.
@@ -31,7 +33,7 @@ end.
 
 
 class _Field(ctypes.Structure):
-    """nvmlFieldValue_t, with its 8-byte union read as an int."""
+    """NVML's nvmlFieldValue_t, which holds one queried value of a GPU. Its 8-byte union is read as an int."""
 
     _fields_ = (
         ("field", c_uint), ("scope", c_uint), ("time", c_int64), ("latency", c_int64),
@@ -40,7 +42,7 @@ class _Field(ctypes.Structure):
 
 
 class _Event(ctypes.Structure):
-    """nvmlEventData_t."""
+    """NVML's nvmlEventData_t, which describes one event of a GPU, such as an Xid error."""
 
     _fields_ = (("device", c_void_p), ("type", c_uint64), ("data", c_uint64), ("instances", c_uint * 2))
 
@@ -76,8 +78,8 @@ class _Nvml:
         return _FUNCTION_NOT_FOUND if function is None else int(function(*arguments))
 
     def _ask(self, index: int, name: str, *arguments: Any) -> bool:
-        """Call an NVML function on one GPU, and return whether it worked. Older GPUs and drivers support only
-        some.
+        """Call an NVML function on one GPU, and return whether it worked. Older GPUs and drivers lack some
+        functions.
         """
         if not self._devices[index]:
             return False
@@ -120,8 +122,9 @@ class _Nvml:
         return self._versioned(index, "GetTemperatureV", _DIE)
 
     def _slowdown(self, index: int, temperature: int) -> int:
-        """Return the temperature in °C at which a GPU throttles itself; 0 if unknown. From Ada on, NVML gives
-        it as a margin that falls with heat.
+        """Return the temperature in °C at which a GPU throttles itself; 0 if unknown. For NVIDIA's Ada
+        generation and later it is computed, since NVML reports only how many degrees the GPU is below its
+        limit.
         """
         number = c_uint()
         if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN, byref(number)) and number:
@@ -135,8 +138,9 @@ class _Nvml:
         return int(field.value) if known else None
 
     def _versioned(self, index: int, name: str, *given: int) -> int | None:
-        """Call an NVML function whose argument is a versioned structure of ints: NVML_STRUCT_VERSION for
-        version 1, the inputs `given`, and one output. Return that output.
+        """Call an NVML function on one GPU, and return the int that it reports, or None if it fails. The
+        function must take a struct of ints: the struct's size and version (NVML_STRUCT_VERSION, version 1),
+        the inputs `given`, and one output.
         """
         words = (c_int * (len(given) + 2))(0, *given)
         words[0] = ctypes.sizeof(words) | 1 << 24

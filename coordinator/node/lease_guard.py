@@ -1,11 +1,12 @@
 """The lease guard: a program that ends one tree when its lease runs out. It reads its request from stdin, and
 prints `ready` or why it can't guard the tree.
 
-It never kills anything. It traces cw-init with PTRACE_O_EXITKILL, so the kernel ends the tree when the guard
-dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't aim at
-cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
+It sends the tree no signal. It traces cw-init with PTRACE_O_EXITKILL, so the kernel ends the tree when the
+guard dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't
+aim at cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
 
-Import little, and all of it here: a restore waits for our start, and an upgrade replaces our files.
+This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
+because an upgrade may replace the files while the guard runs.
 """
 
 from __future__ import annotations
@@ -133,8 +134,9 @@ def _reply(text: str) -> None:
 
 
 def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
-    """Get the lease, trace cw-init, and keep renewing. Return when the tree has ended, or if we could not
-    attach to it.
+    """Run the lease guard: get the witnesses' first grant, attach to the tree's cw-init with ptrace so that
+    the tree dies with this process, and keep renewing the lease. Return when the tree has ended, or if the
+    grant or the attach failed.
     """
     renewer, kill_timer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"]), _KillTimer()
     init, pidfd, give_up = task["init"], task["pidfd"], now() + task["patience"]
@@ -162,8 +164,8 @@ def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
 
 
 def _log_guard_death(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
-    """Wait for the guard, our child, and write to the job's log why it died. It can't do that itself after
-    SIGKILL.
+    """Wait for the lease guard, a child of this process. If its death killed the tree, write the reason to
+    the job's log, which the guard can't do itself after SIGKILL.
     """
     _reply("")
     status = os.waitstatus_to_exitcode(os.wait()[1])

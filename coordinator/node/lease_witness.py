@@ -30,8 +30,9 @@ _FORGET_SECONDS = 7 * 86400
 class _WitnessedJob:
     book: LeaseState
     since: float
-    """When this witness loaded the job's lease state, or first heard of the job. It counts as each guard's
-    last renewal until there is a newer one, because we may have renewed any just before the agent restarted.
+    """The time (CLOCK_BOOTTIME) at which this witness loaded or created its state of the job's leases. A
+    guard that has not renewed since is assumed to have renewed then, because times of renewals are lost when
+    the agent restarts.
     """
     admitted: dict[int, float] = field(default_factory=dict)
     granted: dict[str, float] = field(default_factory=dict)
@@ -59,7 +60,9 @@ class LeaseWitness:
                 logging.getLogger(__name__).warning("warning: %s", error.message)
 
     def renew(self, datagram: bytes) -> bytes | None:
-        """Return the grant for a guard's renewal request, or None if it is refused."""
+        """Handle a lease guard's UDP request to renew its lease. Return the signed datagram that grants it,
+        or None to refuse.
+        """
         with self._lock:
             asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
             if asked is None or asked.witness != self._node:
@@ -74,7 +77,9 @@ class LeaseWitness:
             return asked.signed(lease_renewals.GRANT, state.leases[-1].key)
 
     def answer(self, question: LeaseQuestion) -> LeaseAnswer:
-        """Apply the change that a coordinator's question holds, if any, and return the job's lease state."""
+        """Return this witness's state of a job's leases, after making the change that the coordinator asks
+        for, if any, such as accepting a new lease or ending the renewals of an old one.
+        """
         name = check_name("job id", question["job"])
         with self._lock:
             self._sweep()
@@ -125,8 +130,8 @@ class LeaseWitness:
             job.book, self._jobs[name] = state, job
 
     def _sweep(self) -> None:
-        """Forget jobs that have been silent for a week. A job that renews is never forgotten, even if the
-        date is wrong.
+        """Delete this witness's lease state of jobs that have not renewed for a week. A job that still renews
+        is kept even if the system clock jumps.
         """
         if lease_renewals.now() - self._swept < 2 * LONGEST_TERM:
             return
@@ -151,12 +156,14 @@ def lease_state_of(document: Mapping[str, Any]) -> LeaseState:
 
 @cache
 def witness_of(node: str, state_dir: Path) -> LeaseWitness:
-    """Return the agent's one witness. The agent makes the first call before it starts any threads."""
+    """Return the agent's only `LeaseWitness`, which the first call creates. The agent makes that call before
+    it starts any threads, so two can't be created.
+    """
     return LeaseWitness(node, state_dir)
 
 
 def answer(node: str, settings: Settings, question: LeaseQuestion) -> LeaseAnswer:
-    """Answer the coordinator's question `lease`: apply its change, if any, to this witness's state of a job's
-    leases, and return that state.
+    """Answer the coordinator's question `lease`: return this witness's state of a job's leases, after making
+    the requested change, if any, such as accepting a new lease.
     """
     return witness_of(node, settings.state_dir).answer(question)

@@ -1,6 +1,6 @@
-"""An agent's unix sockets: anybody may connect, and the kernel says who did.
+"""An agent's unix sockets: any local process may connect, and the kernel tells the agent its pid and uid.
 
-The agent itself reads nothing from a connection. Each gets a process of its own, so a caller who stalls or
+The agent itself reads nothing from a connection. It starts a process for each, so a caller who stalls or
 sends nonsense affects no other. coordinator/shares/connections.py limits those processes.
 """
 
@@ -65,7 +65,9 @@ class UnknownPeerError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class SocketPeer:
-    """The process that connected, with its effective ids at that time, as seen from our namespaces."""
+    """The process that connected to an agent's unix socket: its pid, and its effective uid and groups when it
+    connected, all as numbered in the agent's namespaces.
+    """
 
     pid: int
     starttime: int
@@ -84,7 +86,9 @@ class SocketPeer:
 
 
 def credentials(connection: socket.socket) -> tuple[int, int, int]:
-    """Return pid, uid and gid of the other end (unix(7)). The pid may be another process's by now."""
+    """Return the pid, uid and gid of the process that connected to a unix socket (SO_PEERCRED, unix(7)). That
+    process may have exited since, and its pid been reused.
+    """
     return _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
 
 
@@ -105,8 +109,8 @@ def peer_of(connection: socket.socket) -> SocketPeer:
 
 
 def _groups(connection: socket.socket) -> tuple[int, ...]:
-    """Return the peer's supplementary groups. This uses ctypes, because Python's getsockopt has room for only
-    256.
+    """Return the supplementary groups of the process that connected to a unix socket. This uses ctypes,
+    because Python's getsockopt has room for only 256 groups.
     """
     groups = (ctypes.c_uint32 * os.sysconf("SC_NGROUPS_MAX"))()
     size = ctypes.c_uint32(ctypes.sizeof(groups))

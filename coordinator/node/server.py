@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.errors import CwError, ExitCode
 
 _THREADS = 1 << 16
-"""The limit of gRPC's threads. They are made on demand, and it is so high that no call waits for one;
-coordinator/shares/calls.py limits the calls.
+"""The most threads with which an agent answers gRPC calls. Threads are made on demand, and the number is so
+high that no call waits for one; coordinator/shares/calls.py limits the calls instead.
 """
 _WARM_AFTER = timedelta(seconds=5)
 """How long a new agent waits before it starts the process that forks its workers. A lab starts many agents

@@ -89,7 +89,7 @@ class WorkerLauncher:
     def start(
         self, connection: socket.socket, needs: Iterable[str] = ()
     ) -> ForkedWorker | subprocess.Popen[bytes]:
-        """Start a worker with a copy of `connection`.
+        """Start a worker process, which inherits the socket `connection` to talk to the agent.
 
         :param needs: modules that it will import. The process that forks workers keeps them loaded for later
             ones.
@@ -153,7 +153,9 @@ class _LoadedModules:
         self._seen: dict[str, tuple[int, int]] = {}
 
     def load(self, names: Iterable[str]) -> bool:
-        """Import modules. Returns whether all that is loaded is still what is installed."""
+        """Import the named modules. Return False if the file of any loaded module has changed on disk since
+        this process started, as after an upgrade.
+        """
         for name in names:
             with suppress(Exception):  # the worker that needs it reports why
                 importlib.import_module(name)

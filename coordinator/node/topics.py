@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 FOR_USERS = (topics.CACHE, topics.REMOVE, topics.SOCKETS)
-"""The kinds of question that an agent answers on behalf of users other than root. The asking command checks
-that the job is the user's, as it does for the store; for `remove` the agent checks again.
+"""The kinds of question that an agent also answers when the coordinator acts for a user other than root. The
+coordinator checks that the job belongs to that user; before removing a job's records, the agent checks again.
 """
 
 

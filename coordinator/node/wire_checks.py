@@ -1,4 +1,4 @@
-"""Checking values from the wire before they become paths or names on this node."""
+"""Check the strings that a coordinator sends, before this node uses them in file paths."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from cw_snapshot.errors import UsageError
 
 
 def check_begin(begin: wire.Begin) -> None:
-    """Check the names in an operation's first message.
+    """Check that the operation id, job id, snapshot id and other strings in the coordinator's first message
+    of an operation are safe to use in file paths.
 
     :raises BadIdentityError, UsageError: a value could lead out of the folder that it is meant for.
     """

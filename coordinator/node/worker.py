@@ -79,7 +79,9 @@ process that forks the workers imports all in advance.
 """
 
 Incoming = PhaseCommand | wire.Finish | None
-"""What the worker's main thread receives. None means that the agent is gone."""
+"""The type of the messages that the worker's main thread waits for: the coordinator's command to run a phase
+or to finish, or None when the connection to the agent has closed.
+"""
 
 
 class OperationWorker:
@@ -94,7 +96,9 @@ class OperationWorker:
         self._replies: queue.Queue[str] = queue.Queue()
         self._error: BaseException | None = None
         self._no_more = ""
-        """Why no further phase will come; empty until then. It cuts a long phase short."""
+        """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
+        Once it is set, a running phase fails at its next progress report.
+        """
         self.broker = WireBroker(self.send)
 
     @property
@@ -103,14 +107,14 @@ class OperationWorker:
 
     @property
     def failure(self) -> BaseException | None:
-        """Why this node's part did not succeed."""
+        """The error with which this node's part of the operation failed; None if it has not failed."""
         return self._error or (NodeGaveUpError(why=self._barrier.why) if self._barrier.why else None)
 
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
 
     def progress(self, done: int, total: int) -> None:
-        """Report a phase's progress.
+        """Tell the coordinator how many of its bytes the running phase has processed.
 
         :raises NodeGaveUpError: the phase was abandoned.
         """
@@ -135,8 +139,9 @@ class OperationWorker:
         return reply
 
     def listen(self, participant: Participant) -> None:
-        """Dispatch the coordinator's messages. Runs in its own thread, because the answers to which node
-        stores a chunk arrive while a phase is running.
+        """Read the coordinator's messages, and pass each to the thread that waits for it. This runs in its
+        own thread, because a running phase needs some of them, such as the answers to which node stores a
+        chunk.
         """
         while (message := self._frames.receive(wire.ToNode())) is not None:
             kind = message.WhichOneof("body")
@@ -290,7 +295,9 @@ def participant_of(
 
 
 def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
-    """Return this node's settings, overridden by those that the coordinator decides for all nodes."""
+    """Return this node's settings for one operation, overridden by those that the coordinator sends to all
+    nodes, such as the repository, the pause limit and the compression.
+    """
     compression = begin.take.compression
     return replace(
         settings,
@@ -302,8 +309,8 @@ def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
 
 
 def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[None]:
-    """Lock a tree for one operation. The coordinator's lock is not enough: it may have died while this node
-    is still undoing its work.
+    """Return this node's lock on a tree, to hold for one operation. The coordinator's lock on the job is not
+    enough: a dead coordinator releases it while this node may still be undoing the operation.
 
     :raises BusyError: another operation on the tree is not over yet.
     """

@@ -1,4 +1,6 @@
-"""The transport to participants on other nodes: one gRPC stream for each tree, and one inbox for all."""
+"""The coordinator's connections to participants on other nodes: one gRPC stream for each tree, and one queue
+that collects the messages from all of them.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,7 @@ class AgentTransport(Transport):
         self._inputs = inputs
 
     def send_phase(self, phase: Phase) -> None:
-        """Send a phase to every node."""
+        """Tell every participant to run a phase, and send along any input that was attached for it."""
 
         def command(text: str) -> wire.ToNode:
             return wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value, json=text))
@@ -74,7 +76,9 @@ class AgentTransport(Transport):
         self._send(wire.ToNode(finish=wire.Finish(durable=durable)))
 
     def close(self) -> None:
-        """Stop sending. A node that has not finished undoes its part."""
+        """Close the coordinator's sending side of all gRPC streams. A participant that has not finished the
+        operation then undoes its part.
+        """
         self._send(None)
 
     def _send(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode] | None = None) -> None:

@@ -163,8 +163,8 @@ class ClusterExecutor(Executor):
         *,
         gpu: bool = False,
     ) -> AgentTransport:
-        """Send each node its request and return the connections to them, like :meth:`open_transport`, but
-        with a given name for each participant.
+        """Open a gRPC stream for each participant, send it its request, and return the transport that holds
+        the streams. Unlike in :meth:`open_transport`, the caller chooses the participants' names.
         """
         job, broker = node_requests[0].job, broker or LocalBroker(ChunkIndex(()))
         self.connect(job, nodes)
@@ -215,7 +215,9 @@ class ClusterExecutor(Executor):
             self.op.progress(done, total, participant)
 
     def _kill(self, job: str, incarnation: int, nodes: Mapping[int, str]) -> dict[str, str]:
-        """Kill trees, given as nodes by tree number. Return the nodes where that failed, and why."""
+        """Kill trees of one incarnation of a job; `nodes` maps each tree's number to its node. Return an
+        error message for each node on which that failed.
+        """
         answers = ask_all(
             {t: partial(self._clients[n].end, job, t, timedelta(), incarnation) for t, n in nodes.items()}
         )

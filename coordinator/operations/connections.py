@@ -46,10 +46,11 @@ def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, Sha
 
 
 def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:
-    """Return the unaccepted connections that hold data from a client that has closed, and that may have been
-    part of the job.
+    """Return the connections still in a listener's accept queue that hold data from a client that has since
+    closed its end. Only clients at the job's own addresses count, since the snapshot would then lack data
+    that the job has sent.
 
-    :param addresses: of the job's nodes.
+    :param addresses: the IP addresses of the job's nodes.
     """
     closed = {(one.local_port, one.remote_port) for one in ends if not one.queued}
     return [

@@ -86,8 +86,9 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
 def old_tree(
     node: str, interfaces: Interfaces, metadata: Mapping[str, Any], management: Interfaces | None = None
 ) -> OldTree:
-    """Return a taken tree's node, sockets and addresses, from which a restore works out its new addresses.
-    They are its container's if that had its own network, or else its node's.
+    """Return a taken tree's node, sockets and IP addresses, from which a restore works out its new addresses.
+    The addresses are those of the tree's container if that had its own network namespace, or else those of
+    its node.
     """
     container = metadata.get("container", {})
     if container.get("own_network"):
@@ -127,7 +128,9 @@ class ContainerFields(TypedDict):
 def container_fields(
     target: TargetContainer, labels: Mapping[str, str], placement: Placement | None
 ) -> ContainerFields:
-    """Return what changes in the record of a job with these `labels` when it is restored into `target`."""
+    """Return the fields of a job's record that change when it is restored into the container `target`: its
+    labels, owner, scheduler time limit, and the table from old to new IP addresses.
+    """
     return {
         "labels": with_allocation_labels(labels, {}) | target.labels,
         "ends": target.ends,

@@ -44,14 +44,16 @@ if TYPE_CHECKING:
 
 
 class ProgressSink(Protocol):
-    """Displays an operation's progress. Never called in the pause."""
+    """The interface of a display for an operation's current step and bytes done. It is never called while the
+    job is paused.
+    """
 
     def phase(self, name: str) -> None: ...
     def bytes_done(self, done: int, total: int) -> None: ...
 
 
 class NoProgress:
-    """A progress sink that shows nothing."""
+    """A progress display that shows nothing."""
 
     def phase(self, name: str) -> None: ...
     def bytes_done(self, done: int, total: int) -> None: ...
@@ -62,10 +64,10 @@ class RestorePlacement:
     """Where a job is restored, and as which incarnation."""
 
     nodes: Sequence[str]
-    """The node of each tree."""
+    """The name of the node on which each tree is restored, in the order of the trees."""
     incarnation: int
     placement: Placement | None = None
-    """The job's new addresses; None if it keeps its old ones."""
+    """The tables from the job's old IP addresses to its new ones; None if it keeps the old ones."""
     gpu: bool = False
     """The job uses GPUs, so participants may have to wait longer for each other."""
     confirm: Callable[[], None] = lambda: None
@@ -85,7 +87,9 @@ class Executor(ABC):
 
     in_cluster: bool
     nodes: list[str]
-    """For a take, the node of each tree; for a restore, those to choose from."""
+    """Node names. For a take: the node of each tree, in the order of the trees. For a restore: the nodes over
+    which the trees are to be distributed.
+    """
 
     def __init__(self, store: JobRecords, settings: Settings) -> None:
         self.store = store
@@ -98,9 +102,11 @@ class Executor(ABC):
     def session(
         self, kind: str, job: str, details: dict[str, Any] | None, progress: ProgressSink
     ) -> Iterator[None]:
-        """Lock the job, record the operation as :attr:`op`, and turn the first signal into an error.
+        """For the duration of one take or restore: lock the job, keep the operation's record in :attr:`op`,
+        and turn the first signal that interrupts the command into an exception.
 
-        :param details: for the record; None for a plan, which is neither locked nor recorded.
+        :param details: fields to write into the operation's record; None for a dry run, which is neither
+            locked nor recorded.
         """
         self.op, self.begun, self._progress = None, time.monotonic(), progress
         with ExitStack() as self._held:
@@ -145,7 +151,9 @@ class Executor(ABC):
         """
 
     def stage(self, name: str) -> None:
-        """Show and record the start of a stage."""
+        """Show the user that the operation begins the step `name`, such as `preflight` or `commit`, and write
+        that to the operation's record.
+        """
         self._progress.phase(name)
         if self.op:
             self.op.phase(name)
@@ -167,8 +175,8 @@ class Executor(ABC):
         *,
         gpu: bool,
     ) -> Transport:
-        """Send each node the request of the same index, and return the transport to them. Only a take's dry
-        run needs no repository.
+        """Send `node_requests[i]` to `nodes[i]`, and return the transport through which the coordinator then
+        talks to those participants. `repository` may be None only for `take --plan`.
         """
 
     def before_phase(self, phase: Phase) -> None:  # noqa: B027
@@ -194,7 +202,9 @@ class Executor(ABC):
 
     @abstractmethod
     def expected_durable(self, request: TakeRequest) -> float | None:
-        """Return the seconds until a snapshot would be durable, if known. Installs no signal handlers."""
+        """Return an estimate of the seconds from the start of a take of this job to its commit; None if
+        unknown. Unlike a take's dry run, this installs no signal handlers.
+        """
 
     def replication(self, repository: Repository) -> Replication | None:
         """Return the object that copies this take's cached data to a second node's cache; None if no node has
@@ -251,13 +261,15 @@ class Executor(ABC):
 
     @abstractmethod
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
-        """Return the job's incarnation and the summary for its commit."""
+        """Return the number of the incarnation that was taken, and the description of the job and the take to
+        store in the snapshot's commit.
+        """
 
     @abstractmethod
     def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
-        """If anything failed, raise the error whose exit code says what became of the job.
+        """If the take failed, raise an error whose exit code says whether the job runs on or was harmed.
 
-        :param snapshot: the one that was committed, or empty.
+        :param snapshot: the id of the snapshot if it was committed; otherwise empty.
         """
 
     def mark_stopped(self, job: str) -> None:
@@ -288,4 +300,6 @@ class Executor(ABC):
 
     @abstractmethod
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
-        """If anything failed, kill what still runs and raise."""
+        """If the restore failed on any node, kill the trees that it has already resumed, and raise
+        the error.
+        """

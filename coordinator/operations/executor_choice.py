@@ -12,7 +12,9 @@ from cw_snapshot.coordinator.settings import Settings
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:
-    """Return the executor for these nodes of the cluster, or for this machine if `nodes` is None."""
+    """Return the object that runs takes and restores: through the agents of these nodes, or in this process
+    if `nodes` is None.
+    """
     if nodes is None:
         return LocalExecutor(store, settings)
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor  # gRPC is slow to import
@@ -21,9 +23,10 @@ def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settin
 
 
 def executor_for(request: TakeRequest, store: JobRecords, settings: Settings) -> Executor:
-    """Return the executor for the place where the job to be taken runs.
+    """Return the object that runs a take of this job: through the agents if the job runs on a cluster, or
+    else in this process.
 
-    :raises CwError: the job does not run, or the request can't be served there.
+    :raises CwError: the job does not run, or an option of the take is not supported where it runs.
     """
     known = None if request.pid else store.on_nodes(request.job)
     executor = executor_on(known.nodes if known else None, store, settings)

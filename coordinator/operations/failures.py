@@ -68,7 +68,9 @@ def _harm(done: OperationResult) -> CwError | None:
 
 
 def take_error(done: OperationResult) -> CwError:
-    """Return the error for a failed take. The worst error on any node determines the job's state."""
+    """Combine the nodes' errors of a failed take into one for the user. What it says about the job, such as
+    that it runs on or was harmed, follows the most severe of them.
+    """
     if (harm := _harm(done)) is not None:
         return harm
     barrier = done.barrier

@@ -29,8 +29,9 @@ from cw_snapshot.storage.format.commit import Commit
 def may_run_on(
     jobs: ClusterJobStore, commit: Commit, known: ClusterJob | None, cluster: Collection[str]
 ) -> list[str]:
-    """Return the nodes that may still run an earlier incarnation. For a job that another machine started,
-    only the snapshot names them.
+    """Return the nodes on which an earlier incarnation of the job may still run, which a restore must check
+    first. They come from this machine's record of the job, and from the snapshot if that record is missing or
+    may be out of date.
     """
     nodes = list(known.may_run_on) if known else []
     if (migration := jobs.open_migration(commit.job)) and not migration.verdict:
@@ -76,10 +77,12 @@ def new_record(
 def provisional_record(
     jobs: ClusterJobStore, record: ClusterJob, known: ClusterJob | None, *, due: bool
 ) -> Iterator[None]:
-    """Save the new record, and roll it back if the restore fails and leaves no tree.
+    """Save the record of the job's new incarnation before the restore in the `with` block. Put the old record
+    back if the restore fails and leaves no tree running.
 
     :param known: the job's record before this restore.
-    :param due: this is a recovery or a restart, which a later `recover` must finish.
+    :param due: the restore is part of a recovery or a restart. If it then fails with trees possibly left,
+        their nodes are recorded, so that a later `recover` can finish it.
     """
     jobs.save(record)
     try:

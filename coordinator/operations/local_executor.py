@@ -56,7 +56,9 @@ class ClusterSnapshotError(CwError):
 
 
 def is_of_cluster(commit: Commit) -> bool:
-    """Return whether a snapshot's job ran on nodes of a cluster. Only their agents know if it still does."""
+    """Return whether a snapshot was taken of a job on nodes of a cluster. Such a snapshot is restored only
+    through agents, since only they can tell whether the job still runs.
+    """
     cluster_job: ClusterJobJson | None = summary_of(commit).get("cluster_job")
     return len(commit.nodes) != 1 or bool(cluster_job)
 
@@ -74,7 +76,9 @@ class LocalTransport(Transport):
         self.inbox = queue.Queue()
         self.participant = participant
         self.error: BaseException | None = None
-        """The participant's original exception. An error during the undo replaces it."""
+        """The exception that the participant raised; None if it has not failed. If undoing the operation
+        raises too, that exception replaces it.
+        """
         self._name = name
         self._over = False
 

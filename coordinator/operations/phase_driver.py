@@ -35,17 +35,23 @@ their reports and the time.
 
 @dataclass(slots=True)
 class OperationResult:
-    """The result of an operation."""
+    """What the coordinator has collected in one take, restore or migration: the participants' results and
+    errors, and the time of each phase.
+    """
 
     barrier: Barrier
     by_phase: dict[Phase, dict[str, JsonObject]] = field(default_factory=dict)
     """Each participant's result of each phase. Read them with :meth:`results`."""
     errors: dict[str, CwError] = field(default_factory=dict)
-    """The worst error on each node."""
+    """The most severe error (by exit code) of each participant that has failed, by participant name."""
     times: dict[str, float] = field(default_factory=dict)
-    """Seconds from the start until all participants had finished each phase."""
+    """Maps each phase's name to the seconds from the start of the first phase until all participants had
+    finished this one.
+    """
     silent: frozenset[str] = frozenset()
-    """Participants that have not confirmed the end of their part."""
+    """The names of the participants that did not confirm that they had finished or undone their part, so the
+    state of their trees is unknown.
+    """
     raised: Exception | None = None
     """The error that stopped the coordinator itself, such as a signal or a commit that failed."""
 

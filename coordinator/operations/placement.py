@@ -16,7 +16,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
 Interfaces = Mapping[str, Sequence[str]]
-"""A node's addresses by interface, in the node's own order."""
+"""Maps the name of each of a node's network interfaces to its IP addresses, in the order in which the node
+lists them.
+"""
 
 
 class PlacementError(CwError):
@@ -31,12 +33,14 @@ class PlacementError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class OldTree:
-    """A tree as it was taken."""
+    """A tree's node, IP addresses and sockets at the time of its take, from which a restore works out its new
+    addresses.
+    """
 
     node: str
     interfaces: Interfaces
     sockets: Sequence[Mapping[str, str]]
-    """Its sockets, as the snapshot's metadata lists them."""
+    """The tree's sockets at the take, each with its kind, state, and local and remote address."""
     management: Interfaces = field(default_factory=dict)
     """The addresses of the old node's management interfaces (those named mgmt*). The job is not meant to use
     them, but its connections to the outside may take the default route there.
@@ -49,7 +53,9 @@ class OldTree:
 
 @dataclass(frozen=True, slots=True)
 class PlacedTree:
-    """A tree and where it goes."""
+    """One tree of a restore: its number, its old and its new node, and the table from its old IP addresses to
+    its new ones.
+    """
 
     tree: int
     old_node: str
@@ -68,10 +74,13 @@ class Placement:
     the lowest-numbered tree that had it.
     """
     endpoints: dict[str, str] = field(default_factory=dict)
-    """Maps ADDRESS:PORT to the new address, for trees that shared an address and are now apart."""
+    """Maps a socket's old ADDRESS:PORT to its new IP address. It is needed when trees that shared a node are
+    restored on different nodes, so that the old address alone does not tell the new one.
+    """
     former: dict[str, str] = field(default_factory=dict)
-    """Maps every address that a node of the job ever had to its new address. Addresses that a node of the job
-    has now are left out, since they mean that node.
+    """Maps each IP address that the job had on earlier nodes to the address that replaces it, to redirect
+    connections that the job opens later. Addresses that one of the job's new nodes has are left out, since
+    traffic to them must reach that node.
     """
     redirects: list[list[Any]] = field(default_factory=list)
     """The job's ports that earlier migrations moved to another node: protocol, old address, port, and the
@@ -86,8 +95,8 @@ class Placement:
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
     def after_migrations(self, job: ClusterJobJson) -> Placement:
-        """Return this placement with redirects for the ports that the job still knows at addresses from
-        before its migrations.
+        """Return a copy of this placement that also redirects the ports that earlier migrations moved to
+        other nodes, since the job's processes still connect to those ports at their original addresses.
 
         :param job: its `ClusterJob` at the take, as JSON.
         """
@@ -185,7 +194,9 @@ def _own(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[
 
 
 def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
-    """Map old addresses to new ones. Interfaces are paired by name, and the rest by order."""
+    """Return a table from an old node's IP addresses to a new node's. Interfaces with the same name are
+    paired first, and the remaining ones in the order in which the nodes list them.
+    """
     left = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():
@@ -196,7 +207,9 @@ def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
 
 
 def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
-    """Return a message for each address of an old node that the job uses and that has no counterpart."""
+    """Return an error message for each IP address of an old node that the job's sockets use, and for which
+    the new node has no address to replace it.
+    """
     found = []
     for number, tree in enumerate(old):
         lost = (_all(tree.interfaces) | _all(tree.management)) - set(placement.trees[number].own)

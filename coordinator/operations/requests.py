@@ -30,13 +30,15 @@ class TakeRequest:
     name: str | None = None
     force: bool = False
     collapse: bool = False
-    """First collapse the job's small pages into huge pages."""
+    """Whether to merge the job's small pages into huge pages before the take, which shortens the pause."""
     gpu: bool = False
     """The job may use GPUs."""
     fault: InjectedShadowFault | None = None
     """A failure to inject, for tests."""
     restart: bool = False
-    """The job is stopped only to be restored at once, so a recovery may bring it back."""
+    """True if `take --stop` ends the job only to restore it at once. The job is then not recorded as stopped
+    on purpose, so a recovery may still bring it back.
+    """
 
     def node_request(self, tree: int = 0, *, plan_only: bool = False) -> NodeTakeRequest:
         """Return the request for one tree's node."""
@@ -54,18 +56,22 @@ class RestoreRequest:
     redirect_to: Path | None = None
     assume_dead: Sequence[str] = ()
     into: Sequence[TargetContainer] = ()
-    """The new container of each tree."""
+    """The container into which each tree is restored, in the order of the trees; empty for a restore outside
+    containers.
+    """
     lease: timedelta | None = None
     """How long the restored job's lease lasts without a renewal; zero for no lease, None for as long as the
     job's last one.
     """
     replaces: ClusterJob | None = None
-    """For a recovery or restart: the record of the incarnation that this one replaces, whose labels and
-    scheduler time limit it keeps. The given nodes are then one for each tree, and nodes in `assume_dead` are
-    not contacted at all.
+    """For a recovery or restart: the record of the incarnation that the restored one replaces. The new one
+    keeps its labels and scheduler time limit. If this is set, the caller has already chosen one node for each
+    tree, and nodes in `assume_dead` are not contacted at all.
     """
     findings: Sequence[Finding] = ()
-    """The findings of the command's checks of the job as a whole. Each node adds those of its own checks."""
+    """What `cw-snapshot restore` has found, for the job as a whole, that would make later takes fail. Each
+    node adds the findings of its own checks.
+    """
 
     @property
     def is_placed(self) -> bool:

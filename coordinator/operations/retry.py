@@ -16,7 +16,9 @@ from cw_snapshot.errors import CwError, ExitCode
 _T = TypeVar("_T")
 
 ATTEMPTS = 4
-"""The maximum number of attempts. It is small, because each may cost the job a pause."""
+"""The most attempts at a take or migration that fails for a transient reason. It is small, because each
+attempt may pause the job.
+"""
 TRANSIENT = frozenset(
     {
         "connection-in-transit",
@@ -33,7 +35,9 @@ TRANSIENT = frozenset(
         "untraceable-connection",
     }
 )
-"""Codes of errors that depend on what the job did at one instant, and leave it unharmed."""
+"""The codes of the errors after which a take or migration is tried again: they depend on what the job was
+doing at one instant, and leave it unharmed.
+"""
 
 
 @dataclass(slots=True)

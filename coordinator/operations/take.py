@@ -76,7 +76,9 @@ def _attempt(
 
 
 def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
-    """Return what a take would find and cost. Nothing is stopped."""
+    """Return the preflight findings and the predicted pause and size of a take of the job (`take --plan`),
+    without stopping it.
+    """
     with executor.session("plan", request.job, None, NoProgress()):
         driver = _phase_driver(request, executor, None, ChunkIndex(()))
         done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
@@ -219,8 +221,9 @@ def _build_commit(
 
 
 def _commit(repository: Repository, index: ChunkIndex, pending: Commit, *, keep_id: bool) -> str:
-    """Write the commit, and return the snapshot's id. With `keep_id`, try to keep the id and the predecessor
-    snapshots under which the agents' caches already hold this take; otherwise the repository chooses them.
+    """Write the snapshot's commit, and return the snapshot's id. With `keep_id`, first try to write `pending`
+    unchanged, because the agents' caches already hold the snapshot under its id. Otherwise, or if that is not
+    possible, the repository chooses the id and which snapshots it follows.
     """
     if keep_id and add_commit_safely(repository, pending, index=index):
         return pending.snapshot

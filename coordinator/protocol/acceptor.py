@@ -29,7 +29,9 @@ _DISPLACE_AFTER_SECONDS = 0.25
 real clients, the later ones wait instead.
 """
 _POLL_SECONDS = 0.05
-"""Seconds between checks of the deadlines, and between tries while descriptors or threads have run out."""
+"""Seconds between checks for clients that have not authenticated in time. It is also the wait before
+accepting again when this process has run out of descriptors or threads.
+"""
 
 
 class Acceptor:
@@ -49,8 +51,8 @@ class Acceptor:
         self._hosts: dict[socket.socket, str] = {}
         """The IP address of each connected client that has not authenticated yet."""
         self._since: dict[socket.socket, float] = {}
-        """When each client's time limit began, oldest first. Clients that were disconnected or wait for us
-        are left out.
+        """For each unauthenticated client's socket, the monotonic time at which its time to authenticate
+        began, oldest first. Clients that were disconnected, or that wait for this server, are left out.
         """
 
     def start(self) -> None:
@@ -90,7 +92,8 @@ class Acceptor:
 
     @contextmanager
     def deadline_suspended(self, link: socket.socket) -> Iterator[None]:
-        """Suspend a client's deadline while it waits for us. Afterwards its time limit begins anew.
+        """Within the `with` block, suspend a client's deadline to authenticate, because it is waiting for
+        this server. Afterwards it gets the full time again.
 
         :raises TimeoutError: the client was disconnected just before.
         """

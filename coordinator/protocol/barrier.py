@@ -86,7 +86,9 @@ MIGRATION = (
 )
 ENDINGS = (Phase.ABORT, Phase.SETTLE)
 PLAN_ONLY = (Phase.PLAN,)
-"""The phases of a dry run, which reports what a take would find or a restore do, and changes nothing."""
+"""The phases of a dry run (`--plan`) of a take or restore, which only checks and reports, and changes
+nothing.
+"""
 
 
 class BarrierOutcome(StrEnum):
@@ -127,7 +129,8 @@ class Vote:
 
 
 class Barrier:
-    """The coordinator's side of one operation.
+    """The coordinator's state machine for one operation: it collects each node's success or failure in a
+    phase, and decides whether to go on or abort.
 
     Every method returns the phase to send to all nodes now, or None.
     """
@@ -144,7 +147,9 @@ class Barrier:
 
     @property
     def phase(self) -> Phase:
-        """The phase that is under way, or that was when the operation ended."""
+        """The phase that the nodes are running now; after the operation has ended, the last one that was
+        begun.
+        """
         return self._phases[self._at]
 
     @property
@@ -190,8 +195,9 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class RunPhase:
-    """Tells the node to run a phase, then call :meth:`BarrierParticipant.done`. ABORT means undo everything;
-    SETTLE means learn the migration's outcome and apply it.
+    """An instruction from a node's barrier state machine to its worker: run this phase, then call
+    :meth:`BarrierParticipant.done`. The phase ABORT means undo everything; SETTLE means learn whether the
+    migration was committed, and finish or undo it.
     """
 
     phase: Phase
@@ -201,7 +207,7 @@ Reaction = RunPhase | Vote
 
 
 class BarrierParticipant:
-    """A node's side of one operation.
+    """A node's state machine for one operation: it decides which of the coordinator's commands to obey.
 
     Every method returns what is to be done now: at most one phase to run, or a phase's success or failure to
     report to the coordinator.
@@ -221,13 +227,14 @@ class BarrierParticipant:
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
-        """Phases that succeeded."""
+        """The phases of this operation that have succeeded on this node so far, in order."""
         return self._phases[: self._next]
 
     def command(self, command: PhaseCommand) -> Reaction | None:
-        """Handle the coordinator's command to run a phase. A repeated one is answered again, and one of
-        another operation is refused. One that comes too early is dropped: the coordinator never sends one
-        before the last was answered.
+        """Handle the coordinator's command to run a phase; return the phase to run, an answer to send, or
+        None. A command for a finished phase is answered again, and one of another operation is refused. A
+        command that arrives before the previous phase has finished is ignored, since the coordinator always
+        waits for that.
         """
         if command.epoch != self.epoch:
             return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
@@ -259,7 +266,9 @@ class BarrierParticipant:
         return (Vote(self.epoch, self.node, phase, True),)
 
     def lose_coordinator(self, why: str) -> Reaction | None:
-        """End the operation because this node's deadline has passed, or the coordinator can't be reached."""
+        """End the operation on this node because the coordinator is unreachable, or has not sent the next
+        phase before the pause limit. Return what the node must now do to clean up, if anything.
+        """
         return self._end(why)
 
     def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:

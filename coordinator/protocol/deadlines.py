@@ -1,4 +1,6 @@
-"""The time limits of all phases, some of them computed from the job's size. Such numbers belong only here."""
+"""The time limits of all phases of takes, restores and migrations, some of them computed from the job's size.
+Define new ones here, not where they are used.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,14 @@ RETRY = 0.2 * _SECOND
 third, and so on.
 """
 GIVE_UP = 30 * _SECOND
-"""Time for criu to abort cleanly. It is longer than any phase, because killing criu may harm the job."""
+"""How long criu gets to abort cleanly before it is killed. It is generous, because killing criu in the middle
+of a dump may harm the job.
+"""
 GO = 10 * _SECOND
 STOP_GRACE = 10 * _SECOND
 """Time between the SIGTERM and the SIGKILL of `cw-snapshot stop`."""
 NETWORK = _SECOND
-"""Allowance for message round trips."""
+"""The time added to a phase's limit for the messages between the coordinator and the nodes."""
 PAGES = 24 * 3600 * _SECOND
 """The time limit of a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a
 lost node is noticed sooner by its broken gRPC stream.
@@ -38,17 +42,17 @@ GPU = 1800 * _SECOND
 a shorter limit for its own copy (snapshot/timing.py).
 """
 HOLD = 300 * _SECOND
-"""How long a restored tree waits for the other trees, before its pages are written and after. Then its node
-kills it.
+"""How long a half-restored, stopped tree waits for the job's other trees before its node kills it. The wait
+applies twice: before the tree's pages are written, and after.
 """
 NCCL_LEASE = 10 * _SECOND
 """Ranks whose NCCL calls are held back for a take resume by themselves if they hear nothing from the worker
 for this long.
 """
 NCCL_WATCHDOG = 0.2 * _SECOND
-"""The wait between destroying the NCCL communicators (phase DOWN) and locking the GPUs (LOCK), so that
-torch's watchdog sees the last calls complete. It polls every 100 ms, and checks a call's age before it sees
-that the call is complete (ProcessGroupNCCL.cpp).
+"""The wait between destroying the NCCL communicators and locking the GPUs, so that torch's watchdog thread
+sees the last NCCL calls complete. Otherwise it could report a timeout after the pause: it polls every 100 ms,
+and checks a call's age before it checks whether the call is complete (ProcessGroupNCCL.cpp).
 """
 QUIESCE_RETRY = 0.3 * _SECOND
 """How long the ranks run between two tries to reach a quiesce point."""
@@ -59,12 +63,12 @@ OUTCOME_RETRY = 0.2 * _SECOND
 DISCARD = 120 * _SECOND
 """Time for the kernel to free the memory of a migration's source tree."""
 STANDBY = 10 * _SECOND
-"""Time for a cw-standby to send or accept a message."""
+"""How long the agent waits for a container's cw-standby to send or accept one message."""
 POLL = _SECOND / 20
 """The interval of polling loops during which a job is kept waiting, as in a pause or a recovery."""
 SILENCE = 2 * _SECOND
-"""A node that takes longer than this to say what it runs counts as silent. Silence alone never
-makes it dead.
+"""How long an agent may take to say which jobs it runs before its node counts as silent. That alone never
+gets a node declared dead.
 """
 PROBE = _SECOND
 """Time for a node's kernel to accept or refuse a connection."""
@@ -79,8 +83,8 @@ HURRIED_ABORT = 0.3 * _SECOND
 operation's command.
 """
 _CONNECTION = _SECOND / 1000
-"""The time that each TCP connection of a tree adds to its time limits. criu needs a third of it to dump one,
-and less to rebuild it.
+"""The time that each TCP connection of a tree adds to the limits for dumping and restoring that tree. criu
+needs about a third of this time to dump a connection, and less to rebuild one.
 """
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the restored job's output for its first training step."""
@@ -98,7 +102,8 @@ class DeadlineInputs:
 def take_limits(
     size: DeadlineInputs, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
 ) -> TakeLimits:
-    """Return the time limits of one tree's take. With `stop` the job ends anyway, so no pause is too long.
+    """Return the time limits for the steps of one tree's take. They are capped at `max_pause`, except with
+    `stop`, where the job ends anyway.
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
@@ -120,7 +125,9 @@ def take_limits(
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
-    """Return the time limit for collapsing this much memory into huge pages: twice the usual time."""
+    """Return the time limit for merging this many bytes of a job's small pages into huge pages: twice the
+    time that it usually takes.
+    """
     return 5 * _SECOND + 5 * _SECOND * candidate_bytes / (1 << 30)
 
 
@@ -138,7 +145,9 @@ def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
 
 
 def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
-    """Return how long a stopped tree waits for the others. A job that ends with its take can wait longer."""
+    """Return how long a tree that is stopped for a take waits for the job's other trees, before its node
+    aborts and resumes it: `max_pause`, or a fixed, generous time with `take --stop`.
+    """
     return HOLD if stop else max_pause
 
 
@@ -217,15 +226,16 @@ def nccl_lease(nccl_timeout: timedelta) -> timedelta:
     """Return how long ranks whose NCCL calls are held back for a take wait for the worker, before they resume
     by themselves.
 
-    It is well within the time limit for recreating the communicators (phase UP), because ranks whose worker
-    has died begin that so much later than their peers.
+    Ranks whose worker has died begin to recreate their communicators this much later than the other ranks. So
+    it must be well below the time for which those wait for them (`nccl_timeout`).
     """
     return min(NCCL_LEASE, nccl_timeout / 2)
 
 
 def nccl_up(nccl_timeout: timedelta, gpu_bytes: int) -> timedelta:
-    """Return how long a rank waits for its peers while it recreates its NCCL communicators (phase UP). After
-    an abort, they may still be copying GPU memory to the host and back, at 1 GB/s.
+    """Return how long a rank waits for the other ranks while it recreates its NCCL communicators. This is
+    `nccl_timeout` plus the time to copy `gpu_bytes` to the host and back at 1 GB/s, which the others may
+    still be doing after an aborted take.
     """
     return nccl_timeout + 2 * _SECOND * gpu_bytes / 1e9
 
@@ -238,5 +248,7 @@ def nccl_resumed(up: timedelta) -> timedelta:
 
 
 def container_poll_seconds(waited: float) -> float:
-    """Return the seconds until all nodes are asked again for a job's containers, after `waited` seconds."""
+    """Return how many seconds to sleep before asking the nodes again whether a job's new containers have
+    started. The interval grows with the seconds already `waited`.
+    """
     return min(max(waited / 10, 0.2), 5.0)

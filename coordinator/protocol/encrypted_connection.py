@@ -19,7 +19,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 _VERSION = b"cw-pages 1"
 _HEAD = struct.Struct("<BI")
-"""A frame's header: its kind, and the length of its plain text."""
+"""The header of each encrypted frame: one byte for the type of message, and the length of the data before
+encryption.
+"""
 _RANDOM, _TAG, _NONCE = 32, 16, 12
 _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
@@ -73,7 +75,9 @@ class EncryptedConnection:
         self._link.sendall(frame)
 
     def receive(self) -> tuple[int, memoryview]:
-        """Return the next frame's kind and bytes. The next call overwrites those bytes."""
+        """Read and decrypt the next frame. Return its message type, as given to `send`, and its data, in a
+        buffer that the next call overwrites.
+        """
         head = self._read(memoryview(bytearray(_HEAD.size)))
         kind, size = _HEAD.unpack(head)
         if size > len(self._plain):

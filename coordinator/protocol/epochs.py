@@ -48,7 +48,9 @@ class Epochs:
         return epoch
 
     def begin(self, job: str, epoch: int) -> bool:
-        """Record that an operation begins. Return False if this one or a newer one has begun before."""
+        """Record `epoch` as the number of the job's newest operation, and return True. Return False, and
+        record nothing, if an operation with this number or a higher one has already begun.
+        """
         with self._lock:
             known = read_json(self._path) or {}
             if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):

@@ -14,7 +14,9 @@ _SIGNATURE_BYTES = 32
 
 
 def now() -> float:
-    """Return seconds on a clock that nobody sets, and that goes on while the machine is suspended."""
+    """Return the time by which leases are measured: seconds of CLOCK_BOOTTIME, which can't be set, and keeps
+    counting during a suspend.
+    """
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 

@@ -21,9 +21,13 @@ from dataclasses import dataclass, field, replace
 
 SHORTEST_TERM, LONGEST_TERM = 2.0, 3600.0
 DRIFT = 1.01
-"""How much faster one clock may run than another. NTP slews by at most 0.05 % (adjtimex(2))."""
+"""The factor by which one machine's clock is assumed to run faster than another's at most, when a witness
+computes the end of a lease. NTP slews a clock by at most 0.05 % (adjtimex(2)).
+"""
 KILL_SECONDS = 0.25
-"""Allowance for the kernel to pass SIGKILL from the guard to cw-init and on to the tree."""
+"""The seconds allowed, after a lease has run out, for the kernel to kill its guard, then cw-init, and then
+the rest of the tree.
+"""
 _MAX_LEASES = 4
 
 
@@ -39,7 +43,9 @@ class Lease:
 
     job: str
     serial: int
-    """Identifies and orders a job's leases. Incarnation numbers can't do that, because they may repeat."""
+    """The lease's number, which is higher for each newer lease of the job. Incarnation numbers can't order
+    leases, because they may repeat.
+    """
     incarnation: int
     started: str
     trees: int
@@ -61,7 +67,9 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class LeaseHolder:
-    """A lease guard, as a witness knows it. A tree has two while it is migrated."""
+    """A witness's record of one lease guard whose lease it has renewed. During a migration a tree has two
+    guards, on the source and on the destination.
+    """
 
     serial: int
     tree: int
@@ -70,7 +78,9 @@ class LeaseHolder:
 
 
 def remaining(term: float, silence: float) -> float:
-    """Return how long a tree may still live after `silence` seconds without a renewal."""
+    """Return the most seconds for which a tree may still be alive, if its lease lasts `term` seconds and was
+    last renewed `silence` seconds ago.
+    """
     return max(0.0, term * DRIFT + KILL_SECONDS - silence)
 
 
@@ -99,7 +109,8 @@ class LeaseState:
         return self.leases[-1] if self.leases and self.leases[-1].serial > self.fenced else None
 
     def admit(self, lease: Lease, gone: Collection[str], silence: Mapping[str, float]) -> LeaseState | None:
-        """Return the state in which `lease` is the current lease, or None if it is refused.
+        """Return the witness's state after accepting `lease` as the job's new lease. Return None if it is not
+        the newest, or if a tree of an earlier lease may still run.
 
         :param gone: guards whose trees are known to have ended.
         """
@@ -125,7 +136,8 @@ class LeaseState:
         return replace(self, fenced=max(self.fenced, serial))
 
     def withdraw(self, serial: int) -> LeaseState:
-        """Return the witness's state without the lease of a failed operation. No newer lease is admitted
-        until the renewals that its guards already got have run out.
+        """Return the witness's state without the lease of this serial number, which a failed operation had
+        obtained. The witness still accepts no newer lease until the renewals that it granted under this one
+        have run out.
         """
         return replace(self, leases=tuple(lease for lease in self.leases if lease.serial != serial))

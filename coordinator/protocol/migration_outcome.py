@@ -26,9 +26,13 @@ class MigrationOutcome(StrEnum):
     """Whether a migration is committed or aborted, and so which copy of its trees lives."""
 
     WENT = "went"
-    """Committed: the trees on the destinations live."""
+    """The migration is committed: the job continues on the destinations, and the copies on the sources are
+    killed.
+    """
     ENDED = "ended"
-    """Aborted: the trees on the sources live."""
+    """The migration is aborted: the job continues on the sources, and the copies on the destinations are
+    killed.
+    """
 
 
 @dataclass(frozen=True, slots=True)

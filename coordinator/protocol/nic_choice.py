@@ -28,10 +28,13 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 
 DEFAULT_NIC = ""
-"""Stands for the address that NCCL has chosen itself, where a NIC's name is expected."""
+"""A placeholder for a NIC's name that means: keep the address that NCCL itself chose for setting up
+communicators.
+"""
 BUSY_REPORT: QuiesceReport = {"statuses": [{"pid": 0, "busy": True, "comms": [], "counts": {}}]}
-"""A made-up status of a busy rank, which a node adds to its first report about its NICs. A coordinator too
-old to test NICs reads only this, takes the node for busy, and asks again.
+"""A made-up status of a rank that is inside an NCCL call, for compatibility with coordinators too old to test
+NICs before a take. A node adds it to its first report, which lists its NICs. An old coordinator sees only the
+busy rank, and asks again instead of failing.
 """
 _MAX_REASONS = 8
 
@@ -51,7 +54,9 @@ class _Ring:
     unchecked: list[str]
     """The participants whose agents are too old to test their NICs."""
     nics: Sequence[str] = (DEFAULT_NIC,)
-    """The NICs over which these ranks are now testing their connections; empty once one is chosen."""
+    """The names of the NICs over which these groups of ranks are now testing connections to each other; empty
+    once a NIC is chosen for recreating their NCCL communicators.
+    """
     faults: list[str] = field(default_factory=list)
 
     def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup]]:
@@ -63,8 +68,9 @@ class _Ring:
             group.targets = {nic: (*listeners[nic], token) for nic in self.nics if nic in listeners}
 
     def evaluate(self) -> bool:
-        """Choose a NIC over which each group of ranks in this ring has reached the next, or else the NICs to
-        try next. Return False if none is left.
+        """Evaluate a round of test connections, in which each group of ranks connects to the next in a ring.
+        Choose for NCCL a NIC on which all succeeded, or else pick the NICs to test next. Return False if no
+        NIC is left to test.
         """
         for nic in self.nics:
             if all(nic in group.reached for group in self.groups):

@@ -47,13 +47,13 @@ class NodeTakeRequest:
     gpu: bool = False
     plan_only: bool = False
     collapse: bool = False
-    """First merge the job's small pages into huge pages, to shorten the pause. Like `fault`, which tests
-    inject, it is not sent to agents.
+    """Whether to merge the job's small pages into huge pages before the take, to shorten the pause. This
+    works only for a job on the command's own machine: like the field `fault`, it is not sent to agents.
     """
     fault: InjectedShadowFault | None = None
     nccl: timedelta | None = None
-    """With `gpu`: the time limit for destroying NCCL's communicators. None if an agent is too old
-    for that.
+    """The time limit for destroying the job's NCCL communicators. None if the take leaves NCCL alone: the job
+    uses no GPUs, or one of its agents is too old to do this.
     """
     shelf: str = ""
     """The name of the entry in the node's cache to which this take's pages go before they are uploaded; empty
@@ -90,14 +90,16 @@ class NodeRestoreRequest:
     manifest: ManifestRef
     incarnation: int
     record: RestoreRecord
-    """The tree's JobRecord at the take; empty for a tree that we did not start."""
+    """The tree's record from the state directory at the time of the take, with its command, user and log.
+    Those fields are missing for a tree that cw-snapshot did not start.
+    """
     files: FilePolicy
     redirect_to: Path | None
     trust: bool
     plan_only: bool
     addresses: AddressTables | None = None
-    """The address changes of a restore on other nodes; None if the tree is the whole job and keeps its
-    addresses.
+    """The tables from the job's old IP addresses to its new ones; None if this tree is the whole job and
+    keeps its addresses.
     """
     into: Placeholder | None = None
     """The container to restore into, if any. The job record in this request then has that container's labels

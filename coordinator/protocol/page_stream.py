@@ -53,7 +53,9 @@ class CompressionChooser:
 
     _SAMPLE_EVERY = 32
     _UNPACKING = 1.4
-    """Decompression adds about this factor to the time that compression takes."""
+    """The estimated time to compress and then decompress a batch of pages, as a multiple of the time to
+    compress it.
+    """
 
     def __init__(self) -> None:
         self._batches = 0
@@ -85,7 +87,9 @@ class _StreamEnd:
         self._failure: Exception | None = None
 
     def fail(self, error: Exception) -> Exception:
-        """Shut down all connections, which wakes the threads that wait on them. Return the first failure."""
+        """Shut down all of a migration's connections for pages because of `error`, which wakes the threads
+        that wait on them. Return the error from the first call, which is the original cause.
+        """
         if isinstance(error, OSError):
             error = PageStreamError(address=self._address, why=error.strerror or str(error))
         self._failure = self._failure or error
@@ -107,7 +111,7 @@ class _StreamEnd:
 
 
 class _SenderConnection:
-    """A sender's connection with its buffers."""
+    """One TCP connection over which a migration's source sends pages, with its own buffer and compressor."""
 
     def __init__(self, connection: EncryptedConnection) -> None:
         self.connection = connection

@@ -11,7 +11,9 @@ from cw_snapshot.coordinator.protocol import deadlines
 
 
 class ProbeResult(Enum):
-    """How the node's kernel answered. Each value is a sentence about the node, for error messages."""
+    """Whether a TCP connection to an agent's port was accepted, refused or not answered. Each value is a
+    sentence about the node, for error messages.
+    """
 
     LISTENS = "it is up, and its agent is slow or stopped"
     REFUSES = "it is up without an agent, and jobs outlive their agent"
@@ -19,7 +21,9 @@ class ProbeResult(Enum):
 
 
 def probe(address: str) -> ProbeResult:
-    """Try to connect to an agent's HOST:PORT. The node's kernel answers that however busy the agent is."""
+    """Try a TCP connection to an agent's HOST:PORT, and return whether it was accepted, refused or not
+    answered. The node's kernel answers it even if the agent hangs.
+    """
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), deadlines.PROBE.total_seconds()).close()

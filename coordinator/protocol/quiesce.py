@@ -65,7 +65,9 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
 
 
 def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
-    """Return the communicators of which not all ranks have answered, each with a description."""
+    """Return the NCCL communicators for which some ranks are missing from `statuses`. Each communicator's id
+    maps to a message that says how many of its ranks were found.
+    """
     ranks: dict[tuple[str, int], set[int]] = defaultdict(set)
     for status in statuses:
         for comm in status["comms"]:

@@ -29,7 +29,9 @@ class PhaseAnswer:
 
 @dataclass(frozen=True, slots=True)
 class BytesDone:
-    """Progress within a phase."""
+    """A participant's progress message: how many bytes it has processed in the current phase, and of how
+    many.
+    """
 
     done: int
     total: int
@@ -49,7 +51,7 @@ class StreamEnded:
     """Says that a participant will send no more messages."""
 
     error: CwError | None
-    """Set if the connection to the participant broke."""
+    """The error with which the connection to the participant broke; None if it ended normally."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +70,8 @@ class Transport(ABC):
     epoch: int
     inbox: queue.Queue[InboxMessage]
     cause: Exception | None = None
-    """The error that stopped the coordinator. A participant that runs in this process adds its own details to
-    that error.
+    """The error, such as a signal, that made the coordinator abandon the operation; None if there is none. A
+    participant in the same process gets it when it undoes its part, to attach details such as criu's log.
     """
 
     @abstractmethod
@@ -78,7 +80,9 @@ class Transport(ABC):
 
     @abstractmethod
     def finish(self, *, durable: bool) -> None:
-        """End the operation after its last phase. Only with `durable` does `take --stop` kill the trees."""
+        """Tell the participants that the operation is over, after its last phase. `durable` says whether the
+        snapshot was committed; only then does `take --stop` kill the trees.
+        """
 
     @abstractmethod
     def close(self) -> None:

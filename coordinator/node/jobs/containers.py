@@ -1,4 +1,4 @@
-"""Resolve a container of this node to the job that is to be taken, or to the target of a restore."""
+"""Find the job in a container that is to be taken, or the container that a job is to be restored into."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def target_of(container: Container, placeholder: Placeholder) -> TargetContainer
 
 
 def named_target(text: str) -> TargetContainer:
-    """Resolve the value of `restore --into`: a pid, NAMESPACE/POD, or a container's name, id or cgroup."""
+    """Return the container to restore into, from the value of `restore --into`: a pid, NAMESPACE/POD, or a
+    container's name, id or cgroup.
+    """
     if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
         pid, container = int(text), container_of(int(text))
     else:

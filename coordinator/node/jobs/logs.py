@@ -18,7 +18,9 @@ BLOCK = 1 << 20
 """The most bytes of a job's log that one read returns."""
 _STEP = 1 << 16
 _TRIES = 3
-"""How often to read a block again if cw-init shortens the log meanwhile."""
+"""The most attempts to read one block of a job's log. A read is repeated if cw-init truncated the log during
+it.
+"""
 
 
 class LogGoneError(CwError):
@@ -34,7 +36,7 @@ class LogGoneError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class LogBlock:
-    """A piece of a log."""
+    """The bytes that one read of a job's log returned, and where to read on."""
 
     data: bytes
     offset: int
@@ -74,7 +76,9 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: in
 
 
 def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
-    """Return the offset at which the last `lines` lines begin. An unterminated line counts."""
+    """Return the offset in a log file at which its last `lines` lines begin. A final line without a newline
+    counts as a line.
+    """
     end = file.seek(0, os.SEEK_END)
     if lines == 0:
         return end
@@ -112,7 +116,9 @@ class _LogReader:
 
 
 def read_to_present_end(read: ReadLog, tail: int | None) -> Iterator[LogBlock]:
-    """Read to the current end of the log, at least one block."""
+    """Yield blocks of a job's log up to its current end, without waiting for more output. At least one block
+    is yielded, which may be empty.
+    """
     source = _LogReader(read, tail)
     while True:
         block = source.next()
@@ -161,7 +167,9 @@ class LinePrefixer:
         self._rest: dict[str, bytes] = {}
 
     def lines(self, name: str, data: bytes) -> bytes:
-        """Return the lines that `data` completes, each with its prefix."""
+        """Add `data` to what was read from the log `name`, and return the lines that are now complete, each
+        prefixed with that name.
+        """
         *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
         if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
             whole, rest = [*whole, rest], b""
@@ -169,7 +177,9 @@ class LinePrefixer:
         return b"".join(self._before(name) + line + b"\n" for line in whole)
 
     def end(self) -> bytes:
-        """Return the remaining unterminated lines, each with its prefix."""
+        """Return each log's last line if it had no newline and was therefore held back, prefixed with the
+        log's name.
+        """
         return b"".join(self._before(name) + rest + b"\n" for name, rest in self._rest.items() if rest)
 
     def _before(self, name: str) -> bytes:

@@ -44,7 +44,8 @@ def with_net_key(environment: Mapping[str, str]) -> dict[str, str]:
     """Return a job's environment with a new secret key for our NCCL net plugin, unless the user has chosen
     one.
 
-    A variable, unlike a file, travels in snapshots to whichever node restores them.
+    The key is in a variable rather than a file, because snapshots include the environment: the job still has
+    it on whichever node it is restored.
     """
     if environment.get("CWSNAP_NET_KEY_FILE"):
         return dict(environment)

@@ -1,4 +1,4 @@
-"""Starting a job: its environment and its tree."""
+"""Build a new job's environment variables, and start its processes on this node."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ begins at 32768 (net.ipv4.ip_local_port_range).
 
 @dataclass(frozen=True, slots=True)
 class StartRequest:
-    """What `cw-snapshot run` was asked for."""
+    """The command and options of the job that `cw-snapshot run` is to start."""
 
     job: str
     command: Sequence[str]
@@ -59,7 +59,9 @@ class StartRequest:
     lease: timedelta | None = None
     """How long the job's lease lasts without a renewal; for jobs on nodes of a cluster only."""
     findings: Sequence[Finding] = ()
-    """The findings of the command's checks of the job as a whole. Each node adds those of its own checks."""
+    """What `cw-snapshot run` has found, for the job as a whole, that would make later takes fail. Each node
+    adds the findings of its own checks.
+    """
     strict: bool = False
     """Refuse to start the job if the checks find anything that would make its takes fail (the setting
     `strict_start`).
@@ -81,10 +83,11 @@ def is_torchrun(command: Sequence[str]) -> bool:
 def job_environment(
     base: Mapping[str, str], *, nnodes: int, node_rank: int, address: str, port: int
 ) -> dict[str, str]:
-    """Return the environment of a job on one node.
+    """Return a job's environment on one node, with the variables by which torch.distributed finds the other
+    nodes.
 
-    MASTER_ADDR and MASTER_PORT are kept when set. torchrun reads only its own PET_* variables
-    (torch/distributed/run.py).
+    MASTER_ADDR and MASTER_PORT are kept if already set. The values are repeated in PET_* variables, since
+    torchrun reads only those (torch/distributed/run.py).
     """
     environment = dict(base)
     environment.setdefault("MASTER_ADDR", address)
@@ -149,7 +152,9 @@ class TreePosition:
     node_rank: int = 0
     nnodes: int = 1
     incarnation: int = 0
-    """The lowest incarnation number that the tree may get; the same on all nodes."""
+    """The lowest incarnation number that the new tree may get. The coordinator sends all nodes the
+    same one.
+    """
 
 
 def start_tree(
@@ -224,7 +229,9 @@ def start_tree(
 
 
 def caller_environment() -> dict[str, str]:
-    """Return the caller's environment without cw-snapshot's own variables."""
+    """Return the environment of the user's `cw-snapshot` command, for a job to inherit, without cw-snapshot's
+    own variables.
+    """
     given = caller_context.current.environment if caller_context.current else os.environ
     kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
     if "CW_SNAPSHOT_OWN_OPENBLAS" in given:

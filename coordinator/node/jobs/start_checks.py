@@ -45,8 +45,8 @@ def of_restore(
     settings: Settings,
     planned: Sequence[Finding] = (),
 ) -> list[dict[str, Any]]:
-    """Return findings about what would make later takes of a restored tree fail, this node's and the
-    coordinator's, as JSON for the tree's record.
+    """Return findings about what would make later takes of a restored tree fail, as JSON for the tree's
+    record. They come from this node's checks and from the coordinator's request.
 
     :param planned: the findings of the restore's own plan.
     :raises StartRefusedError: there are findings, and the coordinator or this node sets `strict_start`.
@@ -64,8 +64,8 @@ def of_restore(
 
 
 def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> bool:
-    """Return whether a restore goes into a container whose processes could ptrace criu, and so become root,
-    and whose owner the setting `trusted_owners` trusts with that.
+    """Return True if a restore goes into a container whose processes could become root by tracing criu, and
+    the administrator has accepted that by listing the container's owner in the setting `trusted_owners`.
     """
     if not (request.into and settings.trusted_owners):
         return False

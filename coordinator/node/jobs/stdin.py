@@ -14,10 +14,10 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class JobInput:
-    """What becomes of the stdin of the command that starts a job."""
+    """The stdin that a new job gets: the file that is the stdin of `cw-snapshot run`, or nothing."""
 
     file: Path | None = None
-    """The file that the job reads from its beginning; None if it reads nothing."""
+    """The file that the job gets as stdin, opened anew at offset 0; None if it gets no input."""
     lost: str = ""
     """Describes the stdin of the starting command, such as a pipe, if the job can't get it;
     otherwise empty.
@@ -28,7 +28,9 @@ NO_INPUT = JobInput()
 
 
 def input_of(fd: int = 0) -> JobInput:
-    """Return the input that a job can get from an open descriptor."""
+    """Return the stdin for a new job, given the starting command's descriptor `fd`: the same file if it can
+    be opened again, or else nothing.
+    """
     try:
         facts, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
         if stat.S_ISREG(facts.st_mode):

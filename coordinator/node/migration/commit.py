@@ -47,7 +47,7 @@ class PreparedRecord:
     worker: dict[str, Any]
     """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
     due: float
-    """CLOCK_MONOTONIC at which the pause reaches its limit."""
+    """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
 
 
 class PreparedState:
@@ -81,12 +81,14 @@ class PreparedState:
             raise MigrationCancelledError(why=f"a process of tree {self.record.tree} was killed or resumed")
 
     def commit(self) -> None:
-        """Commit the migration, by writing its outcome durably. Only the one destination that was chosen to
-        record the outcome calls this, in the phase WENT.
+        """Commit the migration, by writing and syncing its outcome to this node's disk. Only the one
+        destination that was chosen to record the outcome calls this, in the commit phase (WENT).
 
-        From this write on, the trees on the destinations are the job, whoever dies.
+        After this write the job continues on the destinations and never on the sources, even if the
+        coordinator or a worker dies.
 
-        :raises MigrationCancelledError: the tree is not intact, or the migration is aborted already.
+        :raises MigrationCancelledError: a process of the tree was killed or resumed, or the migration is
+            aborted already.
         """
         self.check_intact()
         if self._decisions.write(self.record.operation, MigrationOutcome.WENT) is not MigrationOutcome.WENT:
@@ -138,7 +140,9 @@ class PreparedState:
             self._routes.cancel()
 
     def switch(self) -> None:
-        """Reroute the job's connections to the destinations. No tree runs yet."""
+        """Reroute the job's network connections to the migration's destinations. This comes after the commit,
+        while all trees are still paused.
+        """
         # First: should the deciding node die, `--assume-dead` must find out that a node has acted.
         self._decisions.write(self.record.operation, MigrationOutcome.WENT)
         if self._role is not MigrationRole.SOURCE:

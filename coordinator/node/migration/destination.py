@@ -105,7 +105,9 @@ class DestinationParticipant(MigrationParticipant):
         self._register()
 
     def _register(self) -> None:
-        """Record the tree's cw-init, unless that is done, so that `stop` and `restore` find it."""
+        """Write this node's record of the arriving tree, with the pid of its cw-init, so that `stop` and
+        `restore` find the tree. Also start its lease guard if it has a lease. Does nothing if already done.
+        """
         request, launched, old = self._request, self._target.launched, self._source["record"]
         assert launched is not None and self._own is not None
         if self._saved is not None and self._saved.init == launched.init:

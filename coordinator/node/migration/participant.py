@@ -74,10 +74,12 @@ class MigrationParticipant(Participant):
     _part: MigratingTree | None = None
     _routes: TreeRoutes | None = None
     _source: PreCopyInput
-    """On a destination, from the pre-copy (phase AHEAD) on: what the source has reported of its tree."""
+    """The source's description of the migrating tree: its record, size and sockets, and the port from which
+    to fetch its pages. Set only on a destination, when the pre-copy begins.
+    """
     _rerouting: RebuildInput | None = None
-    """The changes to this tree's address translation, which the coordinator sends with the phase REBUILD. A
-    source gets none.
+    """How this tree's connections must be rerouted to reach the migrated trees at their new addresses. The
+    coordinator sends it with the phase REBUILD, except to a source.
     """
 
     def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
@@ -96,8 +98,8 @@ class MigrationParticipant(Participant):
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
-        """Return, by phase, the functions that only this kind of participant (source, destination or staying
-        tree) runs. Each runs after what all kinds do in that phase.
+        """Return a table from phase to the function that this kind of participant (source, destination or
+        staying tree) runs in it. In each phase, the work common to all kinds runs first.
         """
 
     def _fail_waits(self, error: Exception) -> None:

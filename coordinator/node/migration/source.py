@@ -30,7 +30,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.source import MigrationSource
 
 _SAMPLE_TIME = timedelta(seconds=2)
-"""How long a dry run watches the memory to estimate how fast it changes."""
+"""How long `migrate --plan` watches the job's memory to estimate how fast the job changes it."""
 
 
 class ContainerMigrationError(CwError):

@@ -60,7 +60,9 @@ class MigrationWatchdog:
             threading.Thread(target=self._answer, args=(link,), name="datagrams", daemon=True).start()
 
     def wake(self) -> None:
-        """Look for abandoned migrations now, for example because a worker has exited."""
+        """Have the watchdog's thread look at once for migrations whose worker has died, instead of at its
+        next interval.
+        """
         self._wake.set()
 
     def settle(self, operation: str, proposed: MigrationOutcome | None) -> MigrationOutcome | None:
@@ -82,8 +84,9 @@ class MigrationWatchdog:
         )
 
     def _files(self, *names: str) -> list[Path]:
-        """Return the files with these names in the jobs' folders of the state directory. Only jobs in its
-        index are searched, which lists every job that has such a file.
+        """Return the existing files with these names in all jobs' folders of the state directory. The names
+        are those of an unfinished migration's files; every job that has one is in the directory's index of
+        jobs, so only those are searched.
         """
         stores = tree_stores(self._state_dir).values()
         folders = [store.folder(job) for store in stores for job in store.index.jobs()]
@@ -164,8 +167,8 @@ class MigrationWatchdog:
 
 
 def _remove_leftover_files(footprint: Path) -> None:
-    """Remove the files that the worker on a migration's destination made for the job, if that worker has
-    died.
+    """Undo the changes that a migration's destination made to the job's files on this node, if its worker
+    died before it was ready to commit. The file `footprint` lists the changes.
     """
     job = footprint.parent.name
     with suppress(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):

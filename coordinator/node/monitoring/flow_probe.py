@@ -24,10 +24,12 @@ _FIRST_SEQUENCE = 1000
 
 
 def establish(end: socket.socket, own: Sequence[Any], peer: Sequence[Any]) -> None:
-    """Connect a new socket without sending a packet. Closing it resets the peer.
+    """Put a new TCP socket into the established state without a handshake, using TCP repair mode. Closing it
+    later sends the peer a reset.
 
-    :param own: our address; its port may have a listener. Empty if `end` is bound.
-    :raises OSError: we lack CAP_NET_ADMIN, or that address.
+    :param own: the local address and port to bind, even if a listener has that port. Empty if the socket
+        `end` is already bound.
+    :raises OSError: this process lacks CAP_NET_ADMIN, or this machine lacks that address.
     """
     end.setsockopt(socket.IPPROTO_TCP, _REPAIR, _ON)
     for queue in _QUEUES:

@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 from cw_snapshot.coordinator.settings import Settings
 
 _HISTORY_SECONDS = 3600.0
-"""How long readings are kept."""
+"""How long the agent remembers the errors that its GPU and NIC sensors have reported."""
 _SENSOR_TIMEOUT = timedelta(seconds=3)
 """How long the agent waits for a reading of the GPUs, or of the NICs, before it answers without it."""
 _HEAT_READINGS = 3
@@ -41,8 +41,8 @@ class CounterHistory:
         self._steps: deque[tuple[float, int]] = deque()
 
     def growth(self, value: int, now: float, window: float) -> int:
-        """Add a reading, and return the growth that certainly lies within the last `window` seconds. A reset
-        counts as no growth.
+        """Record a counter's current value, and return how much it grew between readings that both lie within
+        the last `window` seconds. A counter that was reset counts as not having grown.
         """
         if self._last is not None and value > self._last[1]:
             self._steps.append((self._last[0], value - self._last[1]))
@@ -53,7 +53,9 @@ class CounterHistory:
 
 
 class NvmlProcess:
-    """The child process that calls NVML. One that hangs is not replaced: the next would hang beside it."""
+    """The agent's child process that reads the GPUs' health from NVML. If it hangs in the driver, no other is
+    started, since that would hang too.
+    """
 
     def __init__(self) -> None:
         self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
@@ -62,7 +64,9 @@ class NvmlProcess:
         """When the NVML process was sent the request for a reading that it has not answered yet."""
 
     def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
-        """Request a reading, and return it; None if it has not come within `limit`."""
+        """Ask the child process for the GPUs' health, and return its reply; None if that has not come within
+        `limit`.
+        """
         for _ in range(2):  # it may have left since the last request
             try:
                 return self._exchange(stay, limit)
@@ -98,7 +102,9 @@ class NvmlProcess:
 
 
 class SensorHistory:
-    """Turns raw sensor readings into changes over a time window."""
+    """Remembers a node's GPU and NIC sensor readings, to report how many errors and link losses occurred
+    within a recent time window.
+    """
 
     def __init__(self) -> None:
         self._counters: dict[tuple[str | int, str], CounterHistory] = defaultdict(CounterHistory)

@@ -40,7 +40,9 @@ from cw_snapshot.snapshot.native import tool
 _NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20
 _SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1
 _SPEED = struct.Struct("12xH14xH14x")
-"""The low and high half of the speed in struct ethtool_cmd (linux/ethtool.h)."""
+"""The layout that unpacks the low and high 16 bits of a NIC's link speed from struct ethtool_cmd
+(linux/ethtool.h).
+"""
 _tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
 
 

@@ -59,10 +59,11 @@ def _silent(why: str) -> dict[str, Any]:
 
 
 def checked_shape(value: Any, shape: Any) -> Any:
-    """Return the parts of an untrusted JSON value that `shape` names, after checking their types.
+    """Check an untrusted JSON value against `shape`, a template of the same nesting with types in place of
+    values. Return a copy with only the template's keys.
 
-    :raises ValueError: a part is missing or of another type. A missing flag counts as false, because older
-        releases of our NCCL plugins lack some.
+    :raises ValueError: a field is missing or of another type. A missing boolean counts as false, because
+        older releases of our NCCL plugins omit some.
     """
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
@@ -96,8 +97,8 @@ class NicUse:
     lanes: int
     lanes_up: int
     sent: int
-    """Bytes sent on this NIC that reached the peer; what was sent twice counts once, as it does in
-    `received`.
+    """Bytes that the process has sent on this NIC and that reached the peer. Data that was sent again counts
+    once, here and in the field `received`.
     """
     received: int
     rtt_us: int
@@ -115,7 +116,9 @@ class NicUse:
 
 
 def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
-    """Return one entry for each NIC of a process, from the result of :func:`of_processes`."""
+    """Return one process's traffic totals on each NIC, from the statistics of our NCCL net plugin in that
+    process (one item of :func:`of_processes`).
+    """
     lanes: dict[str, list[tuple[str, Mapping[str, Any]]]] = {nic["nic"]: [] for nic in process["nics"]}
     for comm in process["communicators"]:
         for lane in comm["lanes"]:
@@ -152,7 +155,9 @@ def _use(
 def rates(
     before: Iterable[NicUse], now: Iterable[NicUse], seconds: float
 ) -> dict[tuple[str, int, str], float]:
-    """Return the bytes per second in both directions together, by node, pid and NIC."""
+    """Return each process's traffic on each NIC between two readings, sent plus received, in bytes per
+    second. The keys are (node, pid, NIC).
+    """
     known = {(use.node, use.pid, use.nic): use.sent + use.received for use in before}
     found = {}
     for use in now:

@@ -1,8 +1,8 @@
-"""Measure this machine's speed, to predict the pause of takes, and keep it in the state directory until the
-next boot.
+"""Measure how fast this machine does the work of a take, to predict pauses. The result is kept in the state
+directory until the next boot.
 
-Other load can only slow a measurement, so the best one counts. Measurements repeat, often at first, so one
-from a busy moment is soon replaced.
+Other load can only slow a measurement, so the fastest one counts. Measurements are repeated, at short
+intervals at first, so one from a busy moment is soon replaced.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ other sooner.
 class _SavedCalibration:
     pace: Calibration
     at: float
-    """CLOCK_BOOTTIME of the last measurement."""
+    """When this machine's speed was last measured, in seconds of CLOCK_BOOTTIME."""
     count: int
-    """Number of measurements since boot."""
+    """How many times this machine's speed has been measured since boot."""
 
     @property
     def holds_until(self) -> float:
@@ -41,8 +41,9 @@ class _SavedCalibration:
 
 
 def current_calibration(state_dir: Path) -> Calibration:
-    """Return this machine's best measured speed. If measuring or saving fails, return an assumed one: a
-    prediction must not fail a take.
+    """Return the fastest timings measured on this machine since boot, from which a take's pause is predicted;
+    measure again first if that is due. If measuring fails, return earlier or default timings, because a
+    failed prediction must not fail a take.
     """
     path = state_dir / "machine.json"
     boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -79,7 +80,9 @@ def best(one: Calibration, other: Calibration) -> Calibration:
 
 
 def _saved(document: Any, boot: str) -> _SavedCalibration | None:
-    """Return the saved calibration if it was measured since this boot, on as many cores as there are now."""
+    """Parse the saved measurement of this machine's speed. Return None if it is invalid, from an earlier
+    boot, or from a different number of cores.
+    """
     try:
         if document["schema"] != _SCHEMA or document["boot"] != boot:
             return None

@@ -55,7 +55,9 @@ def recover_dead_operations(root: int | None = None) -> None:
 
 
 def find_leftovers() -> list[Leftover]:
-    """Return everything that dead takes and restores have left."""
+    """Return what takes, restores and migrations that died have left on this node: work folders, shadows, and
+    rules that translate or drop a job's packets.
+    """
     found = [
         Leftover("work folder of a dead operation", str(f), partial(repair_abandoned, f))
         for f in abandoned_folders()
@@ -102,7 +104,9 @@ def _kill(pid: int) -> None:
 
 
 def _criu_tables() -> list[str]:
-    """Return the nftables tables in our network namespace that criu made to lock connections."""
+    """Return the names of the nftables tables in this process's network namespace that criu made to block a
+    job's TCP packets during a dump or restore.
+    """
     try:
         done = subprocess.run(
             [tool("nft"), "list", "tables"],

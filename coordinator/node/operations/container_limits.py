@@ -22,11 +22,11 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 
 _MIB = 1 << 20
 _OUR_TASKS = 2
-"""The tasks that we add to the container: criu and cw-init."""
+"""How many processes a restore adds to the job's own under the container's pids limit: criu and cw-init."""
 _OUR_BYTES = 2 * _MIB
 _PROCESS_BYTES = 256 << 10
-"""The kernel memory that each restored process is assumed to need. Like the allowance for criu, it is a lower
-bound, so that no restore is refused that may fit.
+"""The bytes of kernel memory that each restored process is assumed to need, when a container's memory limit
+is checked. It is a lower bound, so that no restore is refused that may fit.
 """
 
 
@@ -41,7 +41,8 @@ class ContainerTooSmallError(CwError):
 
 
 def restored_bytes(streams: Iterable[ManifestStream]) -> int:
-    """Return a lower bound of the memory that the restored tree is charged.
+    """Return a lower bound of the bytes that the container's memory cgroup will be charged for the restored
+    tree.
 
     It counts pages that are not zero, their page tables, and the pages that criu reads from its own images:
     shared memory, and pages that forked processes share.
@@ -80,7 +81,9 @@ class ContainerLimits:
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
 
     def failure_cause(self) -> CwError | None:
-        """Return an error if one of the limits explains why the restore has failed; otherwise None."""
+        """Return a ContainerTooSmallError if the container hit its memory or pids limit during the failed
+        restore; otherwise None.
+        """
         if killed := list(self._kills()):
             why = "it ran out of memory during the restore"
             return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
@@ -91,8 +94,9 @@ class ContainerLimits:
         return None
 
     def _kills(self) -> Iterator[str]:
-        """Yield evidence of out-of-memory kills in the innermost cgroup with a limit. Kills further out may
-        be other containers'.
+        """Yield a line of evidence if the OOM killer has acted since the restore began, in the container's
+        innermost cgroup with a memory limit. Parent cgroups are ignored, since their kills may be other
+        containers'.
         """
         for before in self._memory[:1]:
             if now := cgroups.memory_group(Path(before.place)):

@@ -102,7 +102,10 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._lease = deadlines.nccl_lease(request.nccl)
         self._ranks = NcclRanks(())
         self._marks: dict[str, float] = {}
-        """CLOCK_MONOTONIC at which each point of the pause was reached."""
+        """The time (CLOCK_MONOTONIC) of each NCCL event in this take, by name: calls held back (`frozen`),
+        quiesce point reached (`cut`), communicators destroyed (`down`), and GPUs about to be locked
+        (`locking`).
+        """
         self._destroying = False
         self._lost: NcclLostError | None = None
         self._cause: list[str] = []
@@ -133,8 +136,8 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._renewing.enter_context(self._ranks.lease_renewed(self._lease / 5))
 
     def _choose_nics(self, confer: Callable[[QuiesceReport], QuiesceReply]) -> None:
-        """Test and choose the NICs for recreating the communicators. This is done while the job runs, because
-        a silent NIC costs seconds.
+        """Test which NICs reach the other nodes, and choose those over which the ranks will recreate their
+        NCCL communicators. This is done before the pause, because testing a dead NIC takes seconds.
         """
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
             described = [cast(RankGroupJson, group.to_json()) for group in groups]

@@ -27,20 +27,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class OperationContext:
-    """What a participant needs from its surroundings, which are an agent's worker or the command itself."""
+    """What a participant needs from the process that runs it (an agent's worker, or the user's command):
+    settings, job records, the repository, and callbacks to the coordinator.
+    """
 
     settings: Settings
     store: JobStore
     repository: Callable[[], Repository]
     broker: ChunkBroker
     progress: Callable[[int, int], None]
-    """Receives bytes done and total bytes. May raise to end the phase."""
+    """A callback that a running phase calls with the bytes that it has processed and its total bytes. It
+    raises if the operation was abandoned, which ends the phase.
+    """
     op: Operation | None = None
     """The operation's record, in whose folder logs are kept. A dry run has none."""
     name: str = ""
     """The name of the folder for this participant's temporary files; unique on this machine."""
     stage: Callable[[str], None] = lambda _: None
-    """Shows the user which stage is starting. Never called in the pause."""
+    """A callback that shows the user the name of the step that the operation begins, such as `pages`. It is
+    never called while the job is paused.
+    """
     begun: float = field(default_factory=time.monotonic)
     confer: Callable[[QuiesceReport], QuiesceReply] | None = None
     """Sends this participant's report in one round of the search for a quiesce point, and returns the
@@ -51,8 +57,8 @@ class OperationContext:
     the store in the background.
     """
     source_bytes: Mapping[str, int] | None = None
-    """For a restore from the agents' caches: the bytes read so far from each source, which is a cache or the
-    store.
+    """For a restore from the agents' caches: the bytes of snapshot data read so far, keyed by where they came
+    from (a cache, or the store).
     """
 
     @property
@@ -71,14 +77,16 @@ class Participant(ABC):
     """
 
     stopped_since: float | None = None
-    """CLOCK_MONOTONIC at which the tree began to wait for the other trees; None while it does not wait."""
+    """The time (CLOCK_MONOTONIC) since which this tree has been stopped, waiting for the job's other trees to
+    finish a phase; None while it is not waiting.
+    """
     pause_limit = 0.0
     """The most seconds that the tree may wait, stopped, for the other trees. Then its worker undoes the
     operation by itself.
     """
     aborted = False
-    """True once the coordinator has sent ABORT. Since that comes last, no other participant can have been
-    told to run a phase that this one has missed.
+    """True once the coordinator has sent ABORT. ABORT follows all its other commands, so this participant
+    then knows every phase that the others were told to run.
     """
 
     @abstractmethod
@@ -91,10 +99,13 @@ class Participant(ABC):
 
     @abstractmethod
     def undo(self, error: BaseException | None = None) -> None:
-        """Resume a taken tree, or kill a half-restored one. Raises if the job was harmed."""
+        """Undo this tree's part of a failed operation: resume the tree after a take, or kill it if it is half
+        restored. Raises if the job was harmed.
+        """
 
     def finish_undo(self) -> None:  # noqa: B027
-        """Do the part of :meth:`undo` that waits for other participants. Raises if the job was harmed.
+        """Finish undoing a failed operation with the work that needs the other participants, such as
+        recreating NCCL communicators. Raises if the job was harmed.
 
         A worker calls this after it has reported its failure to the coordinator, since the others would
         otherwise not know that they must undo too.
@@ -112,7 +123,7 @@ class Participant(ABC):
         """
 
     def settle(self) -> None:
-        """Wait to learn whether the migration for which this tree is paused was committed or aborted, and
-        resume or discard the tree accordingly.
+        """Wait to learn whether the migration for which this tree is paused was committed or aborted. Then
+        resume this copy of the tree if it is the one that lives on, or else kill it.
         """
         raise NotImplementedError

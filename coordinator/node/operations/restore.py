@@ -62,7 +62,9 @@ from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
 _MEMORY_PARTS = 4
-"""The pages that a restore fetches ahead of need may use the available memory divided by this."""
+"""The divisor of the available memory that gives a restore's budget for prefetched pages: 4 means a
+quarter.
+"""
 
 
 class RestoredTreeEndedError(CwError):
@@ -106,7 +108,9 @@ class RestoreParticipant(Participant):
         self._start_findings: list[dict[str, Any]] = []
         self._guarding: LeaseGuardProcess | None = None
         self._before: JobRecord | None = None
-        """The record of the incarnation that was here before, once it has been replaced."""
+        """This node's record of the job's previous incarnation, which the restore has overwritten. It is
+        written back if the restore is undone.
+        """
         self._room = ContainerLimits(request.into.pid) if request.into else None
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
@@ -194,8 +198,8 @@ class RestoreParticipant(Participant):
         }
 
     def _start_prefetch(self, reader: TreeReader) -> None:
-        """Start fetching and decompressing pages in the background, since the phases before they are written
-        into the processes mostly keep only one core busy.
+        """Start fetching and decompressing the snapshot's pages in background threads. This uses cores that
+        would be idle while the restore checks files and criu rebuilds the skeleton.
         """
         room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
         self._prefetcher = reader.prefetch(
@@ -319,8 +323,8 @@ class RestoreParticipant(Participant):
         self._saved = record
 
     def _complete(self) -> RestoreCompleteResult:
-        """Detach the tree from this process, now that every tree has resumed. From here on it survives our
-        death.
+        """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
+        is no longer killed if the restoring process dies.
         """
         node, record = self._node, self._saved
         assert node is not None and record is not None, "GO comes first"

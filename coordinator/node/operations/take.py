@@ -64,7 +64,7 @@ from cw_snapshot.storage.write.writer import TreeWriter
 
 
 class TakeParticipant(Participant):
-    """Takes one tree.
+    """Runs the phases of a take for one tree on this node: preflight, the pause, and storing its pages.
 
     :raises CwError: the job does not run here.
     """
@@ -117,7 +117,9 @@ class TakeParticipant(Participant):
     # -- before the pause ---------------------------------------------------------------
 
     def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
-        """Run preflight on the tree as it is now, and predict its take. Nothing is stopped."""
+        """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
+        stopped.
+        """
         begun, request, report = time.monotonic(), self._request, self.report
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
@@ -163,13 +165,15 @@ class TakeParticipant(Participant):
         return node, predicted
 
     def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
-        """Return the preflight findings that apply to this take: here, all. A subclass drops those that
-        destroying the NCCL communicators will resolve.
+        """A hook for dropping preflight findings that don't apply to this take. This class keeps all; the
+        subclass for NCCL drops those that destroying the communicators will resolve.
         """
         return findings
 
     def plan(self) -> TreeReportJson:
-        """Return what a take would find and cost, without stopping anything."""
+        """Return the preflight findings and the predicted pause and size of a take (`take --plan`), without
+        stopping the job.
+        """
         predictor = TakePredictor(self._request.job, self._settings)
         node, predicted = self._inspect(predictor)
         leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
@@ -363,8 +367,8 @@ class TakeParticipant(Participant):
     # -- after a failure ----------------------------------------------------------------
 
     def explain(self, error: BaseException) -> BaseException:
-        """Return the error that says what became of the job. Call this after :meth:`undo`, for a job that has
-        only this tree.
+        """Turn the cause of a failed take into an error that also says whether the job still runs. Call this
+        after :meth:`undo`, and only for a job that has just this one tree.
         """
         if self._node is None:  # it was never touched
             gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)

@@ -1,4 +1,4 @@
-"""Take errors. Each says what state the job is in."""
+"""The errors of a failed take. Each tells the user whether the job still runs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,9 @@ class NotEndedError(CwError):
 
 
 def restore_obstacles(findings: Iterable[Finding]) -> list[str]:
-    """Return the findings that would make a restore fail, and for which `--stop` must leave the job alive."""
+    """Return the text of each finding that says the new snapshot could not be restored. If there is any,
+    `take --stop` leaves the job running.
+    """
     return [str(finding) for finding in merge_similar(findings) if finding.code == NOT_RESTORABLE]
 
 
@@ -79,7 +81,8 @@ class ShadowsDoNotFitError(CwError):
 
 
 def refuse_if_too_long(predicted: Prediction, allowed: timedelta, evidence: Sequence[str] = ()) -> None:
-    """Check the predicted pause against `--max-pause`. Copies of GPU memory and NCCL's part do not count.
+    """Check a take's predicted pause against `--max-pause`. The time for copying GPU memory, and for
+    destroying and recreating NCCL communicators, is not counted.
 
     :raises PauseTooLongError: the pause would be longer.
     """

@@ -18,8 +18,8 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.tree import Tree
 
 _HEADROOM_PARTS = 4
-"""Merging a job's small pages into huge pages may use the available memory divided by this, because the
-shadows need some too.
+"""The divisor of the available memory that limits how much a job may grow when its small pages are merged
+into huge pages: 4 means a quarter. The rest is left for the shadows.
 """
 
 
@@ -42,8 +42,8 @@ class TakePredictor:
         return predict(facts, self._pace, self.rates, spent_seconds)
 
     def after_collapse(self, now: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
-        """Return what a take would cost if all these ranges of the job's memory were merged into
-        huge pages.
+        """Predict a take's pause and cost as if the address ranges `candidates` of the job had been merged
+        from small pages into huge pages.
         """
         return self.predict(collapsed(now.facts, candidates))
 
@@ -59,7 +59,9 @@ class TakePredictor:
         )
 
     def collapse(self, tree: Tree, before: Prediction) -> CollapseReport:
-        """Collapse the running job's small pages into huge pages, then predict again."""
+        """Merge the running job's small pages into huge pages, which are quicker to fork. Return what was
+        merged, and the predicted pause before and after.
+        """
         candidates = collapse.find(tree)
         left = min(group.headroom for group in cgroups.memory_of(m.pid for m in tree.living))
         done = collapse.collapse(
@@ -73,7 +75,9 @@ class TakePredictor:
 
 
 def collapsed(facts: TreeSize, candidates: list[CollapseCandidate]) -> TreeSize:
-    """Return the size that a tree would have if these ranges were huge pages."""
+    """Return a tree's memory figures, from which its pause is predicted, as they would be if the address
+    ranges `candidates` were merged from small pages into huge pages.
+    """
     ranges = Counter(c.pid for c in candidates)
     pages: Counter[int] = Counter()
     for candidate in candidates:

@@ -35,7 +35,9 @@ class CollapseReport:
 
 @dataclass(slots=True)
 class TreeTakeReport:
-    """The detailed result of one tree's take, as far as it got."""
+    """The predictions, measurements and findings of one tree's take. If the take failed, what it did not get
+    to measure keeps its default value.
+    """
 
     job: str
     snapshot: str = ""
@@ -51,7 +53,9 @@ class TreeTakeReport:
     without_shadow: list[str] = field(default_factory=list)
     extra_memory_bytes: int = 0
     criu: PluginStats | None = None
-    """Counters of the library that we preload into criu."""
+    """The statistics of our library inside criu for this dump, such as the time that it took to fork the
+    shadows.
+    """
     stats: WriteStats = field(default_factory=WriteStats)
     store_seconds: float = 0.0
     """Seconds from the end of the pause to the commit."""

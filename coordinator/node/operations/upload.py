@@ -34,7 +34,9 @@ from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _MEMORY_PARTS = 4
-"""The buffers for storing pages may use the available memory divided by this."""
+"""The divisor of the available memory that gives the budget for the takes' upload buffers: 4 means
+a quarter.
+"""
 _LEAST_MEMORY = 512 << 20
 """The least memory, in bytes, that takes get for their upload buffers, however little the machine has
 available.
@@ -46,8 +48,8 @@ It is what storing one tree needs.
 
 
 def _budgets() -> dict[str, int]:
-    """Return the bytes that the buffers of all takes may use, for each of our memory cgroups and for the
-    machine.
+    """Return the bytes that the upload buffers of all concurrent takes may use together. There is one entry
+    for each memory cgroup that limits this process, and one with the key `machine`.
     """
     *groups, _ = cgroups.memory_of([os.getpid()])
     in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
@@ -60,9 +62,9 @@ def default_memory() -> int:
 
 
 def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
-    """Split the memory limit between reading a snapshot's trees and storing them again. Returns the settings
-    for the writer, and the reader's budget for keeping chunks that it will need again: half of what the
-    writer can spare.
+    """Split the memory limit between the reader and the writer when a snapshot is copied to another
+    repository. Return the writer's settings, and the reader's budget for keeping chunks that it will need
+    again. The writer first gets its minimum, and the rest is split evenly.
     """
     memory = settings.limit_memory or default_memory()
     kept = max(0, memory - _LEAST_MEMORY) // 2
@@ -76,10 +78,10 @@ def tree_writer(
     progress: Callable[[WriteStats], None],
     owner: str = ROOT,
 ) -> TreeWriter:
-    """Return a writer for one tree. Its threads use only CPU time that the job leaves, and it shares its
-    memory budget with all other writers.
+    """Return the writer that stores one tree's data in the repository. Its threads use only CPU time that the
+    job leaves idle, and it shares its memory budget with the writers of other takes.
 
-    :param owner: of the job.
+    :param owner: the job's owner.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
     writer = MemorySharingWriter(
@@ -125,7 +127,9 @@ class TreeUpload:
         self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
         self.total = 0
-        """Bytes to store, as far as they are known."""
+        """The bytes of memory and files that this take has queued for storing so far; the total for the
+        progress display.
+        """
 
     def store_until_shadows_fit(self, budget: ShadowBudget, deadline: float) -> None:
         """Store pages while the job is still paused, until what the shadows still hold fits into the memory
@@ -145,7 +149,9 @@ class TreeUpload:
                 time.sleep(deadlines.POLL.total_seconds())
 
     def finish(self) -> ManifestRef:
-        """Store the remaining data and then the manifest, and return the manifest's reference."""
+        """Store the tree's remaining pages and files, and then its manifest. Return the manifest's digest and
+        size, which the commit lists.
+        """
         with self._explained():
             self._add(self._node.streams())
             try:
@@ -160,7 +166,7 @@ class TreeUpload:
             return self._writer.finish(metadata)
 
     def close(self) -> None:
-        """Abort unless finished, and wait for all threads."""
+        """Cancel the upload if it has not finished, and wait for its threads to end."""
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._writer.close()
         self._pool.shutdown()

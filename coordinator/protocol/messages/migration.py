@@ -24,8 +24,8 @@ class PhaseFindings(TypedDict):
 
 
 class OutlineJson(TypedDict):
-    """A migrating tree's memory size and sockets: the part that the coordinator reads of what the tree
-    requires of its destination.
+    """A migrating tree's memory size and sockets. The source reports more about what the tree needs on its
+    destination, but the coordinator reads only these fields.
     """
 
     bytes: int
@@ -33,7 +33,9 @@ class OutlineJson(TypedDict):
 
 
 class SourcePlanResult(TypedDict):
-    """What the destination must know of a source's tree."""
+    """What a migration's source reports in the first phase, for the destination: the tree's record, size,
+    sockets and lease, and the port from which to fetch its pages.
+    """
 
     outline: OutlineJson
     record: JobRecordJson
@@ -45,7 +47,9 @@ class SourcePlanResult(TypedDict):
 
 class SourceDumpResult(DumpedConnections):
     sockets: list[SocketJson]
-    """The tree's sockets at the dump, with their real remote addresses."""
+    """The migrating tree's sockets when criu dumped it. Their remote addresses are those at which the peers
+    really are, even if the job still knows them by addresses from before a migration or restore.
+    """
 
 
 class PauseResult(TypedDict):
@@ -53,7 +57,9 @@ class PauseResult(TypedDict):
 
 
 class TreeFigures(TypedDict, total=False):
-    """The measurements of one migrating tree, with the names that they have in the report."""
+    """The byte counts and times measured for one migrating tree. The keys are the same as in the report of
+    `cw-snapshot migrate`.
+    """
 
     processes: int
     # From the source, after the pre-copy:
@@ -86,8 +92,8 @@ class PreCopyInput(SourcePlanResult):
 
 @final
 class RebuildInput(TypedDict):
-    """The changes to address translation that a migration's destinations, and the trees that stay, are sent
-    with the phase REBUILD.
+    """Tells a migration's destinations, and the trees that stay, how to reroute the job's connections to the
+    migrated trees' new addresses. It is sent with the phase REBUILD.
     """
 
     routes: RouteChanges

@@ -12,13 +12,17 @@ JsonObject = Mapping[str, object]
 declared message type fits it, and mypy lets nothing be read from it until it is cast to one of them.
 """
 PhaseHandler = Callable[[], JsonObject | None]
-"""Runs one phase on a node. None stands for an empty result."""
+"""The type of a participant's function that runs one phase. It returns the JSON result for the coordinator,
+or None if there is nothing to report.
+"""
 
 ResultT = TypeVar("ResultT", bound=JsonObject)
 
 
 class PhaseKey(Generic[ResultT]):
-    """A phase of one kind of operation, with the type of its result. Phases without a result need none."""
+    """Pairs a phase with the type of the JSON result that participants return for it, so that mypy checks
+    both the sender and the reader. A phase that returns nothing needs no such key.
+    """
 
     def __init__(self, phase: Phase) -> None:
         self.phase = phase

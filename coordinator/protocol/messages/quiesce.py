@@ -1,4 +1,6 @@
-"""The reports and replies of the rounds in the phase CUT, which brings NCCL's ranks to a quiesce point."""
+"""The messages that the nodes and the coordinator exchange, round after round, to bring a job's ranks to a
+quiesce point (the take's phase CUT).
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,8 @@ class RankStatus(TypedDict):
     comms: list[CommunicatorStatus]
     counts: dict[str, int]
     connects: NotRequired[bool]
-    """Our library in this process is new enough to connect the ranks of a recreated NCCL communicator at
-    once, rather than in the first call that needs it.
+    """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
+    communicator at once. Older releases leave that to the first NCCL call that needs a connection.
     """
 
 
@@ -69,7 +71,9 @@ class RankGroupJson(TypedDict):
     right ranks.
     """
     binds: bool
-    """Our library in these ranks is new enough to recreate their NCCL communicators over another NIC."""
+    """True if our preloaded NCCL wrapper (libcwnccl.so) in these ranks can recreate their communicators over
+    another NIC than before. Older releases can't.
+    """
 
 
 class QuiesceReport(TypedDict, total=False):
@@ -103,12 +107,12 @@ class BindReply(TypedDict):
     values: list[str]
     """For each of the node's groups of ranks, the NIC over which it is to recreate its NCCL communicators."""
     avoided: NotRequired[list[str]]
-    """Describes the test connections that failed, so that another NIC was chosen. Only one node gets this,
-    and warns for all.
+    """A line for each failed test connection between nodes that made the coordinator choose another NIC for
+    NCCL. Only one node gets this list, so that the user is warned once.
     """
     unchecked: NotRequired[list[str]]
-    """The participants whose agents are too old to test their NICs. Only one node gets this, and warns for
-    all.
+    """The names of the participants whose NICs were not tested before the take, because their agents are too
+    old. Only one node gets this list, so that the user is warned once.
     """
 
 

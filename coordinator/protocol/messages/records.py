@@ -13,11 +13,15 @@ if TYPE_CHECKING:
 FindingJson = dict[str, Any]
 """A preflight finding as JSON, written by `Finding.to_json` and read by `Finding.from_json`."""
 SocketJson = dict[str, Any]
-"""One socket, as snapshot/metadata/describe.py lists it."""
+"""The JSON description of one of a tree's sockets, with its kind, state, and local and remote address.
+snapshot/metadata/describe.py writes it.
+"""
 
 
 class JobFields(OwnerFields, total=False):
-    """What the record of a tree and the record of a job on nodes have in common."""
+    """The JSON fields that two records share: a node's record of one tree, and the coordinator's record of a
+    job on a cluster.
+    """
 
     id: str
     incarnation: int
@@ -77,7 +81,9 @@ def lease_json(lease: Lease) -> LeaseJson:
 
 
 class WriteStatsJson(TypedDict, total=False):
-    """A `WriteStats`: the page counters of one tree, or their sums over a job."""
+    """A `WriteStats` as JSON: how many bytes and chunks a take read, found to be zero or duplicate, and
+    stored; for one tree, or summed over a job.
+    """
 
     seen_bytes: int
     zero_bytes: int
@@ -100,7 +106,9 @@ class ProcessIdentity(TypedDict):
 
 
 class ContainerJson(TypedDict):
-    """The fields of a taken tree's `Container` that the coordinator reads."""
+    """The runtime and image of the container in which a tree was taken: the fields of a `Container` that the
+    coordinator reads.
+    """
 
     runtime: str
     image: str

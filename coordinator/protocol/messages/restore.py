@@ -1,4 +1,6 @@
-"""The results and inputs of a restore's phases."""
+"""The JSON types of what participants report, and what the coordinator sends them, in the phases of a
+restore.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +22,16 @@ class StartChecks(TypedDict, total=False):
 
 
 class RestoreRecord(JobRecordJson, total=False):
-    """A tree's record as it was at the take, sent with a restore request. Newer fields of the request travel
-    in it too, because old agents accept any key here.
+    """A tree's record from the state directory as it was at the take, sent to a node with the request to
+    restore it. Options that later releases added to that request are also put here, because old agents accept
+    unknown keys in this JSON.
     """
 
     start: StartChecks
     outside: Sequence[Sequence[int]]
-    """The local and remote port of each connection that leads out of the job, and is to be reset."""
+    """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
+    resets these connections.
+    """
 
 
 class FetchInput(TypedDict):
@@ -38,7 +43,9 @@ class FetchInput(TypedDict):
 
 
 class RestorePlanResult(TypedDict):
-    """What restoring a tree would do."""
+    """What a node reports after a restore's first checks of one tree: findings, the uids involved, and what
+    it would do about the job's files.
+    """
 
     owner: NotRequired[int]
     """The uid whose rights the restore uses for the job's files."""
@@ -74,7 +81,9 @@ class RestoreCompleteResult(TypedDict):
 
 
 class RestoredTree(TypedDict, total=False):
-    """The results of all phases of one tree's restore in one object, as far as the restore got."""
+    """The results of all phases of one tree's restore, merged into one object. The fields of phases that did
+    not finish are missing.
+    """
 
     owner: int
     uids: list[int]

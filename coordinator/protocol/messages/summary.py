@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 
 class TakeSummary(TypedDict, total=False):
-    """The measurements of the take, with the names and meanings that they have in its report."""
+    """The pause and the byte counts of the take that made a snapshot, as kept in its commit. The keys are the
+    same as in the report of `cw-snapshot take`.
+    """
 
     pause_seconds: float | None
     pages: WriteStatsJson
@@ -43,7 +45,9 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
     take: TakeSummary
     processes: int
     containers: list[ContainerJson]
-    """The container of each tree."""
+    """The runtime and image of each tree's container, in the order of the trees; only for a job in
+    containers.
+    """
     # In a cluster:
     interfaces: dict[str, dict[str, list[str]]]
     """Each node's addresses by interface, without the management interfaces (those named mgmt*)."""
@@ -53,8 +57,9 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
     """Each tree's record in its node's state directory, as it was at the take."""
     # On one machine:
     original: ProcessIdentity
-    """The identity of the root process that was taken. Its pid namespace (`space`) is left out, because
-    release 0.1.0 fails on a field that it does not know.
+    """The pid, start time and boot id of the root process that was taken, so that a restore can refuse while
+    it still runs. Its pid namespace is stored separately, in `original_space`, because release 0.1.0 fails on
+    an unknown field here.
     """
     original_space: int
 

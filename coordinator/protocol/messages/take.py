@@ -1,4 +1,6 @@
-"""The results and inputs of a take's phases."""
+"""The JSON types of what participants report, and what the coordinator sends them, in the phases of
+a take.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ if TYPE_CHECKING:  # reports import this module, and should not load criu's imag
 
 
 class PredictionJson(TypedDict):
-    """The fields of a take's `Prediction` that the coordinator reads."""
+    """The predicted pause, duration and size of one tree's take: the fields of a `Prediction` that the
+    coordinator reads.
+    """
 
     pause_seconds: float
     durable_seconds: float
@@ -58,7 +62,7 @@ class PreflightResult(TypedDict):
 
     container: NotRequired[ContainerJson]
     owner: NotRequired[str]
-    """The container's owner."""
+    """The user or Kubernetes namespace that owns the tree's container; missing if the tree is in none."""
     predicted: PredictionJson
     findings: list[FindingJson]
     processes: int
@@ -85,19 +89,21 @@ class ShadowResult(TypedDict):
 
 
 class PauseEndResult(TypedDict, total=False):
-    """What a node reports when its tree's pause ends. Up to three phases return one: GO, and with GPUs
-    RELEASE and UP. The last one counts.
+    """The timings and notes that a node reports when its tree's pause ends. A GPU job resumes in up to three
+    phases (GO, RELEASE, UP), and each may return this; later values replace earlier ones.
     """
 
     times: dict[str, float]
-    """Seconds after the tree's stop at which it reached each point of the pause; the key `went` is the end of
-    the pause.
+    """Maps the name of each event in the pause, such as `shadowed`, to its time in seconds since the tree was
+    stopped. The key `went` is the end of the pause.
     """
     notes: list[str]
 
 
 class StoredPages(TypedDict):
-    """What a node has stored of its tree."""
+    """What a node reports after storing its tree's data in a take: the digest of the manifest, byte counts,
+    and the time taken.
+    """
 
     uncached: NotRequired[str]
     """Why some of the data could not be put into the node's cache."""
@@ -105,7 +111,9 @@ class StoredPages(TypedDict):
     """The digest of the tree's manifest, which has `size` bytes."""
     size: int
     index: str | None
-    """The digest of the index of the packs that this tree has added, if any."""
+    """The digest of the repository object that lists the chunks in this tree's newly written packs; None if
+    it wrote none.
+    """
     stats: WriteStatsJson
     extra_memory_bytes: int
     seconds: float
@@ -117,12 +125,14 @@ class PagesResult(StoredPages):
 
 
 class TakenTree(PreflightResult, StoredPages):
-    """All that one tree's node has reported, with the findings of all phases."""
+    """What a node has reported about one tree in a take: the results of preflight and of storing its data,
+    and the findings of both.
+    """
 
 
 PLAN: PhaseKey[TreeReportJson] = PhaseKey(Phase.PLAN)
-"""The phase PLAN of a take's dry run, with the type of its result. In a real take with GPUs, that phase has
-no result.
+"""The key under which each participant's report of `take --plan` is returned and read, with that report's
+type. A real take with GPUs also has a phase PLAN, but returns nothing from it.
 """
 OPEN: PhaseKey[PreflightResult] = PhaseKey(Phase.OPEN)
 SKELETON: PhaseKey[DumpedConnections] = PhaseKey(Phase.SKELETON)

@@ -37,7 +37,7 @@ class Topic(str, Generic[QuestionT, AnswerT]):
 
 
 class NoAnswer(TypedDict):
-    """The answer to a question that only changes something."""
+    """An agent's empty reply to a request that has nothing to return, such as starting a lease guard."""
 
 
 # -- jobs ---------------------------------------------------------------------------------
@@ -87,7 +87,9 @@ class TreesAnswer(TypedDict):
 
 class RemoveQuestion(JobQuestion):
     who: NotRequired[dict[str, Any]]
-    """Who asks to remove the job's records. The agent fills this in itself."""
+    """The user and address of the caller that asks to remove the job's records. The agent sets this from the
+    authenticated call, overwriting any value sent.
+    """
 
 
 class RemoveAnswer(TypedDict):
@@ -124,7 +126,9 @@ class LeaseChange(TypedDict, total=False):
     fence: int
     """Stop renewing the job's leases whose serial number is this or lower."""
     withdraw: int
-    """Forget the lease with this serial."""
+    """The serial number of a lease that the witness is to forget, because the operation that obtained it has
+    failed.
+    """
     void: int
     """If present: the job begins a new incarnation without a lease, so its earlier leases no longer prove
     that it is dead.
@@ -161,7 +165,9 @@ class CacheLook(TypedDict):
 
 class CacheEntryQuestion(JobQuestion):
     shelf: str
-    """The name of a cache entry, which holds one take."""
+    """The name of the entry in the agent's cache that this request is about. Each entry holds the data of one
+    take.
+    """
 
 
 class CachePut(CacheEntryQuestion):
@@ -193,8 +199,8 @@ class CachePinning(CacheEntryQuestion):
 
 
 class CacheChanges(TypedDict, total=False):
-    """The names of a job's entries in a node's cache to remove, and of those to mark as durable or as
-    superseded.
+    """The names of a job's snapshots in a node's cache, in three lists: to remove, to mark as durable, and to
+    mark as `superseded`, which means that a newer snapshot is durable and they may be evicted.
     """
 
     remove: list[str]
@@ -224,7 +230,7 @@ class CacheAnswer(TypedDict, total=False):
     """
 
     limit: int
-    """The size of the cache in bytes."""
+    """The most bytes that the node's cache may hold."""
     port: int
     """The TCP port at which other nodes read from this cache. They authenticate with the answer's `key`."""
     key: str
@@ -241,9 +247,11 @@ class HealthQuestion(TypedDict):
     sensors: Sequence[str]
     """Which sensors the agent is to read: any of `nic` and `gpu`."""
     window: float
-    """Count errors over so many past seconds."""
+    """The length in seconds of the recent period in which the agent is to count GPU and NIC errors."""
     stay: float
-    """Keep listening for the GPUs' Xid errors for so many seconds."""
+    """For how many seconds after this question the agent keeps NVML open, to catch the GPUs' Xid errors for
+    the next question.
+    """
 
 
 class NicHealthJson(TypedDict):

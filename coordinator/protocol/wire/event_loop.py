@@ -28,7 +28,7 @@ def _start() -> asyncio.AbstractEventLoop:
 
 
 def wait_for(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine on the loop, and return its result or raise its error. Never call this from the loop's
-    own thread.
+    """Run a coroutine on the background event loop that makes the gRPC calls to agents, and return its result
+    or raise its error. Calling this from that loop's own thread would deadlock.
     """
     return asyncio.run_coroutine_threadsafe(work, event_loop()).result()

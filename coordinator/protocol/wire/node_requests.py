@@ -118,7 +118,9 @@ def _address_tables(told: wire.BeginRestore | wire.BeginMove) -> AddressTables:
 
 
 def from_wire(begin: wire.Begin) -> NodeRequest:
-    """Decode the request in a stream's first message."""
+    """Decode the coordinator's first gRPC message of an operation into a request to take, restore or migrate
+    one tree.
+    """
     if begin.WhichOneof("kind") == "take":
         take = begin.take
         return NodeTakeRequest(

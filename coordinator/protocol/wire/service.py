@@ -18,10 +18,14 @@ FOR_USERS = "cw_snapshot.v1.AgentForUsers"
 other than root. An agent that is too old to check owners does not know this name, and so does nothing.
 """
 WHO = "cw-who"
-"""The key in a call's metadata whose JSON value says for whom the coordinator acts."""
+"""The key in a gRPC call's metadata whose JSON value names the user for whom the coordinator calls
+the agent.
+"""
 SERVICE = "cw_snapshot.v1.Agent"
 PROTOCOL = 6
-"""The version of `agent.proto`, whose header says when to raise it."""
+"""The version of the protocol between coordinators and agents that this release speaks. The comment at the
+top of `agent.proto` says which changes need a higher one.
+"""
 KEEPALIVE = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
@@ -69,7 +73,7 @@ def needed_protocol(*, gpu: bool) -> int:
 
 
 def is_plan(begin: wire.Begin) -> bool:
-    """Return whether a stream's first message asks only for a dry run."""
+    """Return whether the coordinator's first message of an operation asks only for a dry run (`--plan`)."""
     return begin.take.plan_only or begin.restore.plan_only or begin.move.plan_only
 
 
