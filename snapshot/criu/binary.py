@@ -24,7 +24,9 @@ from cw_snapshot.errors import CwError, ExitCode, NativePartsMissingError
 from cw_snapshot.snapshot.native import bundle_dir, loader_in, native_dir, search_path, tool
 
 MINIMUM = (4, 1)
-"""Oldest criu whose callbacks, nftables lock and PAGEMAP_SCAN use we know to work."""
+"""The oldest version of criu that we accept. From it on, we know that its RPC callbacks, its blocking of
+connections with nftables, and its use of PAGEMAP_SCAN work.
+"""
 
 GUARDS_SINCE = (4, 2)
 """First criu that dumps MADV_GUARD_INSTALL regions."""
@@ -65,7 +67,9 @@ class Criu:
     binary: Path
     version: tuple[int, ...]
     pycriu: Path
-    """Folder of the Python package `pycriu` of the same release."""
+    """The folder of the Python package `pycriu`, whose protobuf classes we use for this criu's RPC and
+    images.
+    """
     loader: Path | None = None
     """The ld.so through which the criu bundled with cw-snapshot is started; None for the system's criu."""
 
@@ -121,10 +125,11 @@ def _version(command: list[str]) -> tuple[int, ...] | None:
 
 
 def find_pycriu(binary: Path) -> Path | None:
-    """Return the folder of the Python package pycriu for a criu binary.
+    """Return the folder of the Python package pycriu for a criu binary, or None.
 
-    The one under the same prefix comes first, as it is from the same release; then ours, then the system's.
-    Any version of Python will do: only generated messages are used.
+    We look first under the binary's installation prefix, where it is from the same release; then on our
+    sys.path; then in /usr/local and /usr. It may be installed for any version of Python, since we use only
+    its generated protobuf modules.
     """
 
     def under(*prefixes: Path) -> list[Path]:
@@ -138,7 +143,9 @@ def find_pycriu(binary: Path) -> Path | None:
 
 
 def _on_path() -> Iterator[Criu | str]:
-    """Yield each criu on PATH, or why it is of no use."""
+    """Yield, for each criu program on PATH, either a :class:`Criu` or a text that says why it can't
+    be used.
+    """
     seen = set()
     for binary in (Path(folder, "criu") for folder in search_path()):
         if not shutil.which(binary) or (real := binary.resolve()) in seen:
@@ -185,10 +192,13 @@ def usable_criu() -> Criu | None:
 
 @cache
 def find_criu() -> Criu:
-    """Return the criu to use.
+    """Return the criu to use: the one bundled with cw-snapshot, else the system's.
 
-    :raises CriuMissingError: with what is wrong with each one that was found.
-    :raises UnusablePathError: no criu can work with this installation.
+    :raises CriuMissingError: none is usable; the error says what is wrong with each one that was found.
+    :raises UnusablePathError: the path of our libraries has a space or a colon, so criu can't preload them.
+    @@ snapshot/criu/images.py:(FD_REG, FD_MEMFD)
+    criu's type numbers for a descriptor of a regular file and of a memfd (criu/images/fdinfo.proto,
+    fd_types).
     """
     with suppress(NativePartsMissingError):  # reported where they are needed
         if re.search("[ :]", str(folder := native_dir())):

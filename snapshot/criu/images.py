@@ -137,7 +137,9 @@ def _parse(data: bytes, path: Path, module: str, name: str, head: str | None = N
 
 
 def head(path: Path, module: str, name: str) -> Any:
-    """Return the first entry of an image in which raw bytes follow that entry."""
+    """Parse and return only the first protobuf entry of a criu image file. It is for images in which raw
+    bytes follow that entry, such as a TCP connection's queued data.
+    """
     with path.open("rb") as image:
         payload = next(_payloads(image.read(_HEAD_BYTES), path), b"")
     try:
@@ -147,7 +149,9 @@ def head(path: Path, module: str, name: str) -> Any:
 
 
 def is_only_head(path: Path) -> bool:
-    """Return whether an image has no entry but the first."""
+    """Return whether a criu image file has nothing after its first protobuf entry, which in some images is
+    only a header.
+    """
     return len(list(islice(_payloads(_read(path), path), 2))) < 2
 
 
@@ -162,7 +166,9 @@ def store(path: Path, entries: Sequence[Any]) -> None:
 
 
 def create(path: Path, magic: int, entries: Sequence[Any]) -> None:
-    """Write a new image, for the kinds that criu leaves out when they have no entries."""
+    """Write a new criu image file with these protobuf entries; `magic` is the number that identifies its
+    kind. It is needed to add entries to a kind of image that criu omits when it is empty.
+    """
     path.write_bytes(_U32.pack(_COMMON_MAGIC) + _U32.pack(magic))
     store(path, entries)
 
@@ -177,7 +183,7 @@ def create_service(path: Path, magic: int, entries: Sequence[Any]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Vma:
-    """One mapping of a process, from its mm image."""
+    """One memory mapping of a dumped process, as criu's image mm-PID.img records it."""
 
     start: int
     end: int
@@ -190,12 +196,16 @@ class Vma:
 
     @property
     def is_stored(self) -> bool:
-        """Whether we store the mapping's pages: it is private, and not one of the kernel's own."""
+        """Whether cw-snapshot stores this mapping's pages itself, outside criu's images: true for private
+        mappings, except the vdso, vvar and vsyscall pages.
+        """
         return bool(self.flags & MAP_PRIVATE) and not self.status & (VMA_VDSO | VMA_VVAR | VMA_VSYSCALL)
 
     @property
     def anonymous(self) -> bool:
-        """Whether an absent page reads as zeros."""
+        """Whether this is a private anonymous mapping, in which a page that was never written reads
+        as zeros.
+        """
         return bool(self.status & VMA_ANON_PRIVATE)
 
     @property
@@ -219,8 +229,8 @@ def _vmas(data: bytes, path: Path) -> list[Vma]:
 
 
 def files_mapped_for_writing(folder: Path) -> set[int]:
-    """Return the ids of the files that the job can change through a shared mapping. It is fast enough for the
-    pause.
+    """Return the ids, in criu's files.img, of the files that the job can change through a shared mapping. It
+    is fast enough to be called in the pause.
     """
     found: set[int] = set()
     for path in folder.glob("mm-*.img"):
@@ -232,8 +242,8 @@ def files_mapped_for_writing(folder: Path) -> set[int]:
 
 
 def mappings_of(mm: Any) -> list[Any]:
-    """Return the entries of an mm image that are mappings. criu 4.2 appends the guard regions, as if they
-    were mappings too (criu/include/image.h).
+    """Return the real memory mappings in criu's parsed mm-PID.img. It leaves out guard regions
+    (MADV_GUARD_INSTALL), which criu 4.2 lists as if they were mappings too (criu/include/image.h).
     """
     return [entry for entry in mm.vmas if not entry.status & VMA_GUARD]
 
@@ -261,7 +271,9 @@ def has_memory(folder: Path, ns_pid: int) -> bool:
 
 
 def memory_maps(folder: Path) -> dict[int, Any]:
-    """Return the mm image of each process that has memory, by pid."""
+    """Return criu's parsed mm-PID.img, which describes an address space, for each dumped process that is no
+    zombie, by its pid in the job's pid namespace.
+    """
     pids = [task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)]
     return {pid: load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in pids}
 
@@ -280,7 +292,9 @@ def descriptors(folder: Path, ns_pid: int) -> list[Any]:
 
 
 def set_descriptor_type(folder: Path, files: Container[int], kind: int) -> None:
-    """Change the type of every descriptor of these files, after their entries in files.img were replaced."""
+    """In criu's images, set the type (such as FD_REG) of every descriptor that refers to one of the files
+    with these ids. Call it after replacing those files' entries in files.img by entries of that type.
+    """
     for table in folder.glob("fdinfo-*.img"):
         entries = load(table, "fdinfo", "fdinfo_entry")
         for entry in entries:
@@ -296,8 +310,8 @@ def locks(folder: Path) -> list[Any]:
 
 
 def holders(folder: Path) -> dict[int, str]:
-    """Return a description of the first process and descriptor that holds each open file, by the
-    file's id.
+    """Return, for each open file in criu's images, a text for messages that names the first process and
+    descriptor that hold it. The keys are the files' ids in files.img.
     """
     found: dict[int, str] = {}
     for pid in (task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)):
@@ -330,7 +344,9 @@ def pagemap(folder: Path, ns_pid: int) -> list[Any]:
 
 
 def remapped(folder: Path) -> set[int]:
-    """Return the ids of deleted files, which criu restores from a copy or link with another name."""
+    """Return the ids, in files.img, of the job's open files whose path had been deleted. criu restores each
+    from a copy in its images, or from a temporary hard link.
+    """
     path = folder / "remap-fpath.img"
     if not path.exists():
         return set()
@@ -338,8 +354,8 @@ def remapped(folder: Path) -> set[int]:
 
 
 def run_id(folder: Path) -> str:
-    """Return the id of the criu run that made the dump; part of the name of its nftables table
-    (criu/netfilter.c, nftables_get_table).
+    """Return the UUID that criu gave to the dump in `folder`. It is part of the name of the nftables table
+    with which criu drops the job's packets (criu/netfilter.c, nftables_get_table).
     """
     (inventory,) = load(folder / "inventory.img", "inventory", "inventory_entry")
     if not re.fullmatch(r"[\w-]*", str(inventory.dump_criu_run_id), re.ASCII):  # it goes into nft commands

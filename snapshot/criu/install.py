@@ -125,8 +125,8 @@ def _unpack(source: str, copy: BinaryIO, folder: Path) -> None:
 
 @contextmanager
 def _workspace(folder: Path) -> Iterator[Path]:
-    """Yield an empty temporary folder beside `folder` in which to unpack criu, for one installing command at
-    a time. What is made in it is readable by all users.
+    """Yield an empty temporary folder beside `folder` in which to unpack criu. A lock makes other installing
+    commands wait until the block ends. Files created meanwhile are readable by all users.
     """
     work = folder.with_name(f".{folder.name}.new")
     mask = os.umask(0o022)
@@ -146,7 +146,8 @@ def _workspace(folder: Path) -> Iterator[Path]:
 
 @contextmanager
 def replacing(folder: Path) -> Iterator[Path]:
-    """Yield a path at which to unpack a criu. If that criu starts, it then replaces ours in `folder`.
+    """Yield a temporary path at which the caller unpacks a new criu. After the block, check that this criu
+    starts, and move it to `folder`, replacing any that we installed there earlier.
 
     :raises CriuNotInstalledError: `folder` is unchanged.
     """

@@ -10,29 +10,34 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_dir
 
 _GHOST_LIMIT = (1 << 32) - 1
-"""Size limit in bytes for a deleted file that criu copies into its images; the field is 32 bits wide."""
+"""The size limit in bytes for an open but deleted file, which criu copies into its images (a "ghost file").
+It is the largest value that criu's 32-bit option can hold.
+"""
 
 _WARNINGS = 2
-"""The lowest log level of a dump: at this one criu warns about state that it leaves out of its images, which
-snapshot/files/special/lost_state.py reads from the log.
+"""The least verbose log level with which we run criu's dump. From this level on, criu logs warnings about
+process state that it leaves out of its images, and snapshot/files/special/lost_state.py reads them.
 """
 
 
 NO_BREAKPOINTS = {"CRIU_FAULT": "130"}
-"""Environment that makes criu catch its parasite's last system call by tracing and not by a hardware
-breakpoint (criu/include/fault-injection.h, FI_NO_BREAKPOINTS): removing a breakpoint waits for an RCU grace
-period of the kernel, 10-20 ms per process inside the pause."""
+"""The environment variable that keeps criu from using hardware breakpoints (criu/include/fault-injection.h,
+FI_NO_BREAKPOINTS). criu then traces system calls to see when the code that it injects into a process has
+finished. Removing a breakpoint waits for an RCU grace period, which would add 10-20 ms per process to the
+pause.
+"""
 
 
 def dump_environment(*, journal: int, flags: int, hold: int, links: int, images: int) -> dict[str, str]:
-    """Return the environment of a dumping criu, which tells our library in it (criu_cow_c/dump/plugin.c) the
-    numbers of these inherited descriptors.
+    """Return the environment for a criu that dumps. It tells our library in criu (criu_cow_c/dump/plugin.c)
+    the numbers of the inherited descriptors below.
 
-    :param journal: the file in which we request shadows.
-    :param flags: the table of the mappings' VmFlags.
+    :param journal: the file in which we tell the library which shadows to make.
+    :param flags: a file with the VmFlags (as in /proc/PID/smaps) of the job's memory mappings.
     :param hold: the socket on which the library reports that it keeps the processes frozen.
-    :param links: where it notes open files whose name was deleted, but which have another.
-    :param images: the folder of images.
+    :param links: the file in which the library lists open files whose path was deleted, but which have
+        another hard link.
+    :param images: the folder of criu's images.
     """
     from cw_snapshot.snapshot.kernel.pagemap import scan_is_switched_off  # imports numpy, which `ps` must not
 

@@ -1,7 +1,9 @@
-"""The image file that lists a job's orphans: processes whose parent has exited.
+"""Writes and reads orphans.img, our addition to criu's images. It lists a job's orphans: processes whose
+parent has exited.
 
-criu can dump only one root. So our library shows it the orphans as children of the root, and its images say
-so, too. Our libraries in criu read this image (criu_cow_c/base/orphans.h).
+criu can dump only the descendants of one process. So our library in criu presents the orphans as children of
+the tree's root process, and criu's own images record them that way. Our libraries in criu read orphans.img to
+know which processes those are (criu_cow_c/base/orphans.h).
 """
 
 from __future__ import annotations
@@ -35,9 +37,11 @@ def read(folder: Path) -> set[int]:
 
 
 def adopted_by_root(folder: Path) -> list[int]:
-    """Return the children of the dumped tree's root process that are in another process's session, not
-    counting orphans that we dumped as its children. On restore a temporary process of criu's forks them and
-    exits, so the root gets them back only if it is init or a subreaper (criu/pstree.c, prepare_pstree_ids).
+    """Return the pids of the processes that the tree's root process would have to adopt in a restore.
+
+    They are its children that are in a session which is neither the root's nor their own, except those that
+    orphans.img lists. criu forks them from a temporary process that then exits, so they become the root's
+    children again only if it is init or a subreaper (criu/pstree.c, prepare_pstree_ids).
     """
     (root, *others), orphans = images.tasks(folder), read(folder)
     return [
@@ -53,9 +57,10 @@ def root_is_subreaper(folder: Path) -> bool:
 
 
 def prepare_restore(folder: Path) -> None:
-    """If the tree's root process was a subreaper, and must adopt children that criu forks from temporary
-    processes, tell our library in criu to make it one before those processes exit. criu itself does it too
-    late.
+    """If needed, tell our library in criu to make the tree's root process a subreaper early in the restore.
+
+    criu forks some of the root's children from temporary processes, which then exit. A root that was a
+    subreaper must be one again by then to adopt those children, and criu itself sets that flag too late.
     """
     if adopted_by_root(folder) and root_is_subreaper(folder):
         (folder / _SUBREAPER).touch()

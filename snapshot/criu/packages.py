@@ -1,4 +1,4 @@
-"""Installing criu and the programs that we start from the system's package manager."""
+"""Installs criu, and the other programs that cw-snapshot runs (nft, ip, nsenter), with apt or dnf."""
 
 from __future__ import annotations
 
@@ -76,7 +76,9 @@ def _apt_version() -> tuple[int, ...]:
 
 
 def _run(*command: str) -> str:
-    """Run a program without questions, and return its output. dpkg explains its failures on stdout."""
+    """Run a package manager's command non-interactively, and return its stdout and stderr together, since
+    dpkg explains its failures on stdout.
+    """
     done = subprocess.run(
         command,
         env=os.environ

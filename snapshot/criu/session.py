@@ -1,13 +1,13 @@
-"""Driving one dump or restore over criu's RPC interface (`criu swrk`), with its callbacks.
+"""Drives one dump or restore over criu's RPC interface (`criu swrk`), with its callbacks.
 
-The wire is SOCK_SEQPACKET with one protobuf message per datagram (criu/cr-service.c). criu calls back at
-every stage and waits for as long as we like: that is how a tree is held frozen, or held half restored, until
-everybody is ready. Refusing a callback is the clean way to abort; criu is killed only by
+The socket is SOCK_SEQPACKET with one protobuf message per datagram (criu/cr-service.c). criu calls back at
+every stage and waits until we answer. That is how a tree is held frozen, or half restored, until the job's
+other trees are ready. Refusing a callback is the clean way to abort; criu is killed only by
 :meth:`CriuSession.kill`, which may harm the job.
 
-In the host's network namespace criu never calls `network-lock`, so "all frozen, nothing dumped" is
-`query-ext-files` (RPC only). `post-dump` can still be refused. On restore all sockets exist, in repair mode,
-at `post-restore`.
+The callbacks that we use: at `query-ext-files` (RPC only) all processes are frozen and nothing is dumped yet;
+`network-lock` can't serve for that, since criu skips it in the host's network namespace. At `post-dump` the
+dump can still be aborted. At `post-restore` all sockets exist, in TCP repair mode.
 """
 
 from __future__ import annotations
@@ -138,8 +138,10 @@ class CriuSession:
         self._send(self._rpc.criu_req(type=self._rpc.criu_req_type.Value(kind), opts=options))
 
     def warm_up(self, limit: timedelta) -> None:
-        """Wait until criu has started, and let it cache the kernel's features in the background
-        (criu/cr-service.c, handle_feature_check). :meth:`wait_warm` must precede the request."""
+        """Wait until criu has started, and have it probe and cache the kernel's features in the background,
+        so that the dump or restore need not (criu/cr-service.c, handle_feature_check). Call :meth:`wait_warm`
+        before :meth:`request`.
+        """
         self._ask(type=self._rpc.VERSION)
         self.wait_warm(limit)
         self._ask(type=self._rpc.FEATURE_CHECK, features=self._rpc.criu_features(mem_track=False))
@@ -170,8 +172,9 @@ class CriuSession:
         return self._death_error(what=self._what, evidence=criu_errors(self._log))
 
     def next(self, stage: str, limit: timedelta) -> CriuCallback | CriuResult:
-        """Wait for the next callback or the outcome. `stage` names the expected one in the timeout
-        message."""
+        """Wait for criu's next callback or its final response, and return it. `stage` names the expected
+        callback, for the error message after a timeout.
+        """
         self._connection.settimeout(max(limit.total_seconds(), 0.001))
         try:
             datagram = self._receive()
@@ -201,9 +204,10 @@ class CriuSession:
         self._send(self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=go_on))
 
     def run_until(self, stage: str, limit: timedelta) -> CriuCallback:
-        """Accept callbacks until `stage` arrives, and leave that one unanswered.
+        """Let criu continue at each of its callbacks until the one named `stage`. Return that one unanswered,
+        so that criu waits there.
 
-        :raises CriuFailedError: criu exited first.
+        :raises CriuFailedError: criu ended first.
         """
         while True:
             event = self.next(stage, limit)
@@ -214,7 +218,7 @@ class CriuSession:
             self.answer(True)
 
     def finish(self, limit: timedelta) -> None:
-        """Accept callbacks until criu has succeeded.
+        """Let criu continue at each of its remaining callbacks, and wait until it reports success.
 
         :raises CriuFailedError: criu failed.
         """
@@ -255,8 +259,8 @@ class CriuSession:
                 self.kill()
 
     def kill(self) -> None:
-        """Kill criu as a last resort. In the middle of a dump, that leaves the job's sockets in
-        repair mode.
+        """Kill criu as a last resort. In the middle of a dump, that leaves the job's TCP sockets in repair
+        mode, in which the job's calls on them fail.
         """
         if self._process is None:
             return
@@ -275,9 +279,11 @@ def start_criu(
     what: str,
     log: Path,
 ) -> CriuSession:
-    """Start a criu whose command line ends in `swrk` and give it its socket.
+    """Start criu as an RPC server, and return the session with it. `command` ends in `swrk`; the descriptor
+    number of criu's end of a new socket pair is appended.
 
-    We replace the whole environment: criu reads CRIU_CONFIG_FILE and HOME otherwise.
+    criu gets only `environment`, none of our variables: it would load configuration files through
+    CRIU_CONFIG_FILE and HOME.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:

@@ -1,6 +1,7 @@
-"""A tree's network sockets: their peers, their new addresses, and the lock that drops their packets
-meanwhile.
+"""Handles a tree's network sockets: finds their peers, gives them new addresses on another node, and drops
+their packets while the job is being restored or migrated.
 
 Start at `addresses.py` and `lock.py` for a restore, and at `routes.py` for a migration. `translation/` has
-the nftables rules and records behind both, and `nccl/` commands our libraries in the job's processes.
+the nftables rules and records that redirect old addresses, and `nccl/` sends commands to our NCCL libraries
+in the job's processes.
 """

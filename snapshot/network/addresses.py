@@ -1,7 +1,8 @@
-"""Rewrites a skeleton's addresses when the job is restored on different nodes.
+"""Rewrites the IP addresses of the sockets in a skeleton when the job is restored on different nodes.
 
-Addresses are in files.img alone, as words of network-order bytes read in host order: one for IPv4,
-four for IPv6 (images/sk-inet.proto, criu/sk-inet.c). The streams of TCP connections have none.
+criu keeps addresses only in its image files.img; the images with the connections' queued data have none. An
+address is stored as 32-bit words of network-order bytes read in host order: one for IPv4, four for IPv6
+(images/sk-inet.proto, criu/sk-inet.c).
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ class AddressMap:
     """Maps one tree's IP addresses from the nodes on which the job was taken to those on which it is
     restored.
 
-    :param own: old addresses of the tree's node to those of its new node.
-    :param peers: old addresses of all nodes to new ones. If trees that shared a node are now apart, an
-        address alone is ambiguous.
-    :param endpoints: old `ADDRESS:PORT` to the new address; overrides `peers`.
+    :param own: maps each address of the tree's old node to one of its new node.
+    :param peers: maps the old addresses of all the job's nodes to new ones.
+    :param endpoints: maps an old `ADDRESS:PORT` to its new address, and overrides `peers`. It is needed if
+        trees that shared a node are now apart, so that their old address has several successors.
     """
 
     def __init__(
@@ -43,20 +44,26 @@ class AddressMap:
         }
 
     def source(self, address: Address) -> Address:
-        """Map a local address of the tree. Unmapped addresses stay the same."""
+        """Return the address that replaces a socket's old local address on the tree's new node. An address
+        without a replacement is returned as it is.
+        """
         if (inner := _mapped_ipv4(address)) is not None:
             return _as_mapped_ipv6(self.source(inner))
         return self._own.get(address, address)
 
     def target(self, address: Address, port: int) -> Address:
-        """Map the remote address of a connection. Unmapped addresses stay the same."""
+        """Return the address at which a connection's peer is after the restore, given its old address and
+        port. An address without a replacement is returned as it is.
+        """
         if (inner := _mapped_ipv4(address)) is not None:
             return _as_mapped_ipv6(self.target(inner, port))
         found = self._endpoints.get((address, port))
         return found if found is not None else self._peers.get(address, address)
 
     def source_text(self, endpoint: str) -> str:
-        """Map a local endpoint that is written as ADDRESS:PORT, the form of a tree's metadata."""
+        """Return a socket's local endpoint, written as ADDRESS:PORT, with the old node's address replaced by
+        the new node's.
+        """
         host, _, port = endpoint.rpartition(":")
         try:
             return f"{self.source(ipaddress.ip_address(host))}:{port}"
@@ -64,7 +71,9 @@ class AddressMap:
             return endpoint
 
     def target_text(self, endpoint: str) -> str:
-        """Map a remote endpoint that is written as ADDRESS:PORT."""
+        """Return a connection's remote endpoint, written as ADDRESS:PORT, with the peer's old address
+        replaced by the one that it has after the restore.
+        """
         host, _, port = endpoint.rpartition(":")
         try:
             return f"{self.target(ipaddress.ip_address(host), int(port))}:{port}"
@@ -99,12 +108,16 @@ def _as_mapped_ipv6(address: Address) -> IPv6Address:
 
 
 def to_words(address: Address) -> list[int]:
-    """Encode an address as in CRIU's images."""
+    """Encode an IP address as criu's images store it: a list of 32-bit words, one for IPv4 and four
+    for IPv6.
+    """
     return [word for (word,) in _WORD.iter_unpack(address.packed)]
 
 
 def from_words(words: Sequence[int]) -> Address | None:
-    """Decode an address; None if there is none, as for a socket that was never bound."""
+    """Decode an IP address from the 32-bit words in criu's images; None if there is none, as for a socket
+    that was never bound.
+    """
     data = b"".join(_WORD.pack(word) for word in words)
     if len(data) == 4:
         return IPv4Address(data)
@@ -133,8 +146,8 @@ def rewrite(folder: Path, table: AddressMap) -> int:
 
 
 def pair_addresses(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
-    """Pair an interface's old addresses with new ones, by IP version and in order. Omits those without a
-    match.
+    """Return a dict from an interface's addresses at the take to those that replace them in a restore. They
+    are paired in order within each IP version, and those left over are omitted.
     """
     table: dict[str, str] = {}
     for version in (4, 6):

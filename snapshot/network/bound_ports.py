@@ -56,8 +56,8 @@ def free_port(address: str, port: int) -> None:
 
 
 def _only_lingering(port: int) -> list[tcp_diag.TcpSocket]:
-    """Return the sockets on a TCP port if all are closed, have delivered everything, and can be destroyed;
-    else none.
+    """Return the sockets on a TCP port if only finished connections occupy it: all are closed, have delivered
+    everything, and can be destroyed. Otherwise return an empty list.
     """
     found = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
     finished = all(one.state in _FINISHED and not one.inode for one in found)

@@ -1,14 +1,15 @@
 """Drops the packets of restored connections until their other ends exist, with an nftables table (the network
 lock).
 
-criu writes a job's unsent data to the new socket outside of repair mode (soccr/soccr.c,
-libsoccr_restore_queue): it is sent at once. If the other end does not exist yet, its kernel answers with a
-reset, and the restore fails or the connection is lost. criu locks connections when it dumps, not when it
-restores. So we install the same lock before criu rebuilds a socket, and remove it when all ends exist. TCP
+criu writes a job's unsent data to the new socket outside of TCP repair mode (soccr/soccr.c,
+libsoccr_restore_queue), so it is sent at once. If the other end does not exist yet, its kernel answers with a
+reset, and the restore fails or the connection is lost. criu drops a job's packets when it dumps, not when it
+restores. So we install the same rules before criu rebuilds a socket, and remove them when all ends exist. TCP
 retransmits what was dropped meanwhile.
 
-The table has the name that criu's own would have: guards and `doctor` know it. A migration's table has
-another name, because it must stay until the migration is committed or aborted, whoever dies.
+The table has the name that criu's own would have, so that guards and `doctor` can remove a leftover one. A
+migration's table has another name, because it must stay until the migration is committed or aborted, even if
+one of our processes dies.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ _TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 7, 10
 """The kernel's numbers for the TCP states CLOSE and LISTEN (include/net/tcp_states.h)."""
 CRIU_MARK = 0xC114
-"""The mark of packets that criu sends itself, when it rebuilds a connection that was half closed
-(soccr/soccr.h).
+"""The SO_MARK of the packets that criu sends itself when it rebuilds a half-closed connection
+(soccr/soccr.h). The nftables rules that drop a job's packets during a restore let these pass.
 """
 _NAME_LENGTH = 21
 """How many characters of a dump's id fit into the name of criu's nftables table. criu truncates the name to
@@ -72,13 +73,15 @@ def connections(folder: Path) -> Iterator[Connection]:
 
 
 def table_name(run_id: str) -> str:
-    """Return the name of the nftables table that criu derives from the id of the run that made the dump."""
+    """Return the name of the nftables table with which criu drops a job's packets. It is derived from
+    `run_id`, the UUID that criu gave to the dump.
+    """
     return f"CRIU-{run_id[:_NAME_LENGTH]}"
 
 
 def rules(name: str, locked: Iterable[Connection]) -> str:
-    """Return the nft commands that recreate the table so that it drops the packets of these connections. With
-    no connections, they delete it.
+    """Return the nft commands that create or replace the table `name`, which drops all packets of the
+    `locked` TCP connections. With no connections, the commands delete the table.
     """
     lines = [f"add table inet {name}", f"delete table inet {name}"]
     found = sorted(set(locked), key=str)
@@ -111,11 +114,12 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
 
 
 def lock(folder: Path, table: str = "") -> None:
-    """Drop the packets of a skeleton's TCP connections in our network namespace until :func:`unlock`, and
-    clear any orphaned socket or conntrack entry of a redirection between the same endpoints.
+    """Drop the packets of a skeleton's TCP connections in our network namespace until :func:`unlock`. Also
+    remove leftovers that would clash with the restored connections: closed sockets, and conntrack entries of
+    redirected connections, with the same addresses and ports.
 
-    :param table: in a migration, the table for :func:`lock_for_migration`.
-    :raises NetworkLockFailedError: they are not locked.
+    :param table: in a migration, the name of the nftables table to use (:func:`lock_for_migration`).
+    :raises NetworkLockFailedError: the packets may still pass.
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
@@ -138,9 +142,9 @@ def lock(folder: Path, table: str = "") -> None:
 
 
 def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
-    """Destroy closed sockets that still have the endpoints of these locked connections. They are left by a
-    killed job, or by one that kept running after its take or was on this node before. If one stays, criu
-    reports it.
+    """Destroy closed sockets that still have the addresses and ports of connections that are about to be
+    restored. Such sockets are left by a killed job, or by one that kept running after its take or was on this
+    node before. If one can't be destroyed, criu reports the clash.
     """
     tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
 
@@ -161,23 +165,25 @@ def preload() -> None:
 
 
 def migration_table(name: str) -> str:
-    """Return the name of the table that locks one tree's sockets in a migration; `name` is unique on the
-    node.
+    """Return the name of the nftables table that drops one tree's packets during a migration. `name`
+    identifies the migration of that tree, and is unique on the node.
     """
     return operation_table("move", name)
 
 
 def operation_table(kind: str, name: str) -> str:
-    """Return the name of the nftables table of a take or migration; `name` is unique on the node."""
+    """Return the name of the nftables table that drops packets to a tree during a take or migration. `kind`
+    is `take` or `move`, and `name` identifies the operation on this node.
+    """
     return f"cw-{kind}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
 
 def lock_for_migration(table: str, folder: Path) -> None:
-    """Drop the packets of a skeleton's connections, listeners and UDP sockets until :func:`release`.
-    Idempotent.
+    """Drop the packets of a migrating tree's connections, listeners and UDP sockets with the nftables table
+    `table`, until :func:`release`. Idempotent.
 
-    The conntrack entries of redirected connections stay, because a source needs them if the migration is
-    aborted.
+    The conntrack entries of connections that NAT redirects are kept, because the tree needs them on the
+    source node if the migration is aborted.
 
     :param folder: criu's images, before or after :func:`real_addresses.rewrite_to_real`.
     :raises NetworkLockFailedError: nothing changed.
@@ -222,11 +228,12 @@ def release(table: str) -> None:
 
 
 def close_silently(table: str, pids: Iterable[int]) -> None:
-    """Close the connections of a tree that is about to be killed, or was, while nftables still drops its
-    packets, so that no orphan or TIME_WAIT socket sends any after :func:`release`. Idempotent.
+    """Close a tree's TCP connections without their peers noticing, just before or after the tree is killed.
+    Call it while the nftables table `table` still drops their packets: otherwise a leftover socket could send
+    a FIN or reset once the table is gone. Idempotent.
 
-    :param pids: its processes; those that have exited are skipped.
-    :raises NetworkLockFailedError: some may remain.
+    :param pids: the tree's processes; those that have exited are skipped.
+    :raises NetworkLockFailedError: some of the sockets may remain.
     """
     command = [program("cw-guard"), "--silence", table, *map(str, pids)]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)

@@ -28,7 +28,9 @@ def network_of(pid: int) -> Iterator[None]:
 
 
 def network_at(path: Path) -> AbstractContextManager[None]:
-    """Like :func:`network_of`, for a namespace's file."""
+    """Put the calling thread into the network namespace that a file such as /proc/PID/ns/net refers to, until
+    the block ends.
+    """
     return in_namespace("net", path)
 
 

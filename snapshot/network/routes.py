@@ -33,11 +33,11 @@ class RoutesFailedError(CwError):
 
 
 class TreeRoutes:
-    """Updates one tree's address translation during a migration. Any process in its network namespace may
-    call any method, repeatedly.
+    """Updates, during a migration, the nftables rules that send one tree's packets to its peers' new
+    addresses. Any process in the tree's network namespace may call any method, repeatedly.
 
-    The argument `routes` is what the coordinator has computed for this tree. Every method may raise
-    :class:`RoutesFailedError`, and does nothing once the tree has ended.
+    The methods' argument `routes` holds the changes to those rules that the coordinator has computed. Every
+    method may raise :class:`RoutesFailedError`, and does nothing once the tree has ended.
 
     :param init: pid of the tree's cw-init.
     """
@@ -45,8 +45,8 @@ class TreeRoutes:
     def __init__(self, job: str, tree: int, init: int) -> None:
         self.job, self.tree, self._init = job, tree, init
         self._ended: set[tuple[str, int]] = set()
-        """The addresses and TCP ports whose redirection this migration has ended. :meth:`complete` deletes
-        their conntrack entries.
+        """The (address, TCP port) pairs to which new connections were redirected by NAT before this
+        migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
 
     def prepare(self) -> None:
@@ -61,10 +61,12 @@ class TreeRoutes:
                 nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
 
     def fence(self, routes: RouteChanges) -> None:
-        """Drop incoming packets on connections to migrating trees. A target may send before this node
-        translates to its address, and a source may be gone by then; either would end in a reset.
+        """Drop the incoming packets of this tree's connections to trees that are migrating, until
+        :meth:`switch` or :meth:`cancel`. Otherwise a connection could be reset: the peer may send from its
+        new node before we translate that node's address, or its old node may answer when the peer's socket is
+        gone.
 
-        :raises UntraceableConnectionError: a connection can't be kept.
+        :raises UntraceableConnectionError: a connection passes through NAT that we can't follow.
         """
         if not routes["connections"] or not (folder := route_records.folder_of(self._init)):
             return
@@ -78,8 +80,8 @@ class TreeRoutes:
             _store(folder, replace(record, fenced=tuple(fenced)))
 
     def switch(self, routes: RouteChanges) -> None:
-        """Redirect the tree's connections to migrated trees, whose packets were dropped meanwhile, and new
-        ones too, to the migration's target nodes.
+        """Send this tree's packets for migrated trees to their new nodes from now on. This applies to new
+        connections, and to the open ones, whose packets :meth:`fence` has been dropping.
         """
         if not (folder := route_records.folder_of(self._init)):
             return
@@ -101,10 +103,11 @@ class TreeRoutes:
                 )
 
     def complete(self) -> None:
-        """After the pause, delete the conntrack entries for ports that are no longer redirected. Without an
-        nftables table, connection tracking may be off, so new connections with the same ports would not
-        replace them. The next migration turns it on again, and NAT would resolve the clash by changing the
-        port of a live connection.
+        """After a migration's pause, delete the conntrack entries for TCP ports that NAT no longer redirects.
+
+        They could break a connection later. Once our nftables table is gone, connection tracking may be off,
+        so a new connection with the same ports would not replace its stale entry. The next migration turns
+        tracking on again, and NAT would resolve the clash by changing that live connection's port.
         """
         with suppress(conntrack.ConntrackError):  # they expire within minutes
             conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))

@@ -58,7 +58,9 @@ def tcp_connections(pid: int) -> Iterator[TcpConnection]:
 
 
 def flows() -> set[Flow]:
-    """Return every TCP and UDP socket of our network namespace, in any state."""
+    """Return the protocol, addresses and ports of every TCP and UDP socket of our network namespace, in any
+    state.
+    """
     found: set[Flow] = set()
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6

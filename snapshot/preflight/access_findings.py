@@ -21,11 +21,11 @@ def findings(
     job: RootProcessInfo,
     places: Iterable[RequiredPath] = (),
 ) -> list[Finding]:
-    """Return a warning for each file that a restore on this node would refuse because the owner may not open
-    it.
+    """Return a warning for each file that the job holds but its owner has no permission to open: a restore on
+    this node would be refused for it.
 
-    :param others: the access needed to folders, FIFOs and devices, as from
-        `access_modes.of_non_regular_files`.
+    :param others: for each folder, FIFO and device that the job holds, by path, the access(2) bits that it
+        needs (`access_modes.of_non_regular_files`).
     """
     try:
         access = OwnerAccess(root, job.uid, job.given)

@@ -1,8 +1,8 @@
-"""Finds, during a take, what would prevent the snapshot's restore.
+"""Finds, during a take, which of the job's files would prevent the snapshot's restore.
 
-The restore's rules are applied to the snapshot's file records twice: on this machine as it is, and as if
-/tmp, /run and /dev/shm were empty. What the job has written since does not count, nor do its own ports and
-sockets.
+The checks that a restore makes of the job's files are run twice: against this machine as it is, and as if
+/tmp, /run and /dev/shm were empty, as on another node. What the job has written since its pause is not
+reported, nor are the ports and sockets that it still holds.
 """
 
 from __future__ import annotations
@@ -134,7 +134,9 @@ def findings(
 def _check_file(
     record: FileRecord, now: CurrentFile, kind: FileKind, root: Root, *, goes_on: bool, only_read: bool
 ) -> Iterator[tuple[str, str]]:
-    """Yield the code and evidence of each warning about one file."""
+    """Yield a (finding code, evidence text) pair for each reason why one of the job's open files may keep its
+    snapshot from being restored.
+    """
     if not (record.writable and now.exists and (goes_on or record.carried)):
         if now.mtime_ns != record.mtime_ns:
             now = inspect_file(record, root)
@@ -162,8 +164,9 @@ def _check_file(
 
 
 def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
-    """Describe what a restore can still do with a file that is written in place and not stored in the
-    snapshot.
+    """Return a clause to append to the warning about a file that the job overwrites in place and the snapshot
+    does not store. It says that appending is harmless, or that only `restore --files keep` would accept the
+    file, or is "".
     """
     if record.digest and not record.sampled:
         return "; appending to it does no harm"
@@ -173,8 +176,8 @@ def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
 
 
 def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
-    """Warn about open files, among those that a container has written, that would lose their setuid or setgid
-    bit in a restore. criu insists on their modes.
+    """Warn about setuid or setgid files that the job has open and that were written inside its container. A
+    restore recreates them without that bit, and criu then fails because their mode differs.
     """
     what, fix = (
         _WARNINGS[NOT_RESTORABLE][0],
@@ -187,8 +190,8 @@ def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
 
 
 def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
-    """Warn about files that the node has deleted or replaced in a container's read-only volume. criu would
-    have to recreate them there.
+    """Warn about files that the job has open on a read-only volume of its container, and that were deleted or
+    replaced from outside. A restore would fail, because criu would have to recreate them on that volume.
     """
     what, fix = _WARNINGS[NOT_RESTORABLE][0], "start the job again, and don't replace files that it has open"
     found = []

@@ -1,10 +1,10 @@
-"""Finds the running containers of root's runtimes, through the process that monitors each: conmon, or
+"""Finds the running containers of runtimes that run as root, through each one's monitor process: conmon, or
 containerd's shim.
 
-A monitor (conmon, containerd's shim) is the parent of a container's first process, and knows its OCI bundle.
-So we need no default path or socket, and from a pod with `hostPID` we read the host's files through the
-monitor's root. Anybody can start a program of that name: we believe only one that has root's full powers in
-our own user and pid namespaces, and only files that nobody but root can write.
+A monitor is the parent of a container's first process, and knows its OCI bundle. So we need no runtime's
+default path or socket, and from a pod with `hostPID` we can read the host's files through the monitor's
+/proc/PID/root. Anybody can start a program named like a monitor. We therefore trust only one that runs as
+root with CAP_SYS_ADMIN in our own user and pid namespaces, and only files that nobody but root can write.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ class OciBundle:
 
 
 def running() -> list[OciBundle]:
-    """Return all running containers except pods' pause containers. It reads one link for each process of the
-    machine.
+    """Return all running containers except pods' pause containers. It costs one readlink of /proc/PID/exe for
+    each process of the machine.
     """
     found: list[OciBundle] = []
     for name in filter(str.isdigit, os.listdir(PROC)):
@@ -165,11 +165,12 @@ def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
 
 
 def with_names(bundle: OciBundle) -> OciBundle:
-    """Return the bundle with its real runtime (podman and CRI-O both use conmon, Docker and containerd the
-    shim), and with the container and pod names that users know. A pod's pause container gets no name.
+    """Return a container's description, completed with the container and pod names that users know, and with
+    its real runtime: a conmon may belong to podman or CRI-O, and a shim to Docker or containerd. A pod's
+    pause container gets no name.
 
-    The command line of conmon or the shim decides whether this is a pod. Annotations can't: podman copies an
-    image's, and CRI-O a pod's annotations and labels.
+    Whether the container is in a pod is decided by the command line of conmon or the shim. Annotations could
+    be forged: podman copies them from the image, and CRI-O from the pod's annotations and labels.
     """
     options, notes = bundle.monitor.options, bundle.config.get("annotations", {})
     if bundle.runtime == "podman":

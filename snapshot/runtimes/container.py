@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 SANDBOX = "sandbox"
-"""The `runtime` of processes that have another root folder or user namespace, but belong to no runtime of
-root's: bubblewrap, enroot, Apptainer, rootless podman.
+"""The value of `Container.runtime` for a sandbox: processes that have another root folder or user namespace,
+but that no container runtime running as root manages. Examples are bubblewrap, enroot, Apptainer and rootless
+podman.
 """
 
 
@@ -18,7 +19,9 @@ class Volume:
 
     destination: str
     source: str
-    """The path on the host; for a sandbox, the path within the mounted file system."""
+    """The path on the host that is mounted. For a sandbox such as enroot, only mountinfo is known, so it is
+    the path from the root of the mounted file system.
+    """
     read_only: bool = False
 
 
@@ -32,18 +35,24 @@ class Container:
     name: str
     """The container's name; in a pod, the one in the pod's spec."""
     init: int
-    """The pid of its first process, in our pid namespace."""
+    """The pid of the container's first process, in the pid namespace of this cw-snapshot process."""
     image: str = ""
     image_digest: str = ""
-    """The image's id; with containerd, the chain id of its layers. The same on every node."""
+    """The digest that identifies the container's image on every node: the image id, or with containerd the
+    OCI chain id of its layers.
+    """
     pod: str = ""
     namespace: str = ""
     """The Kubernetes namespace of its pod."""
     uid: int = 0
-    """The host's uid that the runtime was told to use, or the user who made the sandbox."""
+    """The uid, as the host sees it, that the container was configured to run as. For a sandbox such as
+    bubblewrap, the uid of the user who created it.
+    """
     volumes: tuple[Volume, ...] = ()
     limits: dict[str, float] = field(default_factory=dict, hash=False)
-    """The limits that it was started with, among `memory_bytes`, `cpus` and `pids`."""
+    """The resource limits that the container was started with, under the keys `memory_bytes`, `cpus` (the
+    quota, in CPUs) and `pids`. A key is missing if there is no such limit.
+    """
     upper: Path | None = None
     """The path by which we reach the upperdir of the container's root overlay while it runs; None if there is
     none.
@@ -55,7 +64,9 @@ class Container:
 
     @property
     def owner(self) -> str:
-        """The owner whose snapshots may be restored into it: a Kubernetes namespace or a uid."""
+        """The owner whose snapshots may be restored into this container: `kubernetes:NAMESPACE` for a pod,
+        else `uid:UID`.
+        """
         return f"kubernetes:{self.namespace}" if self.namespace else f"uid:{self.uid}"
 
     def to_json(self) -> dict[str, Any]:

@@ -72,9 +72,9 @@ def limits(config: dict[str, Any]) -> dict[str, float]:
 
 
 def _upper(bundle: OciBundle) -> Path | None:
-    """Return our path to the upper folder of the container's root overlay, or None. It comes from the mounts
-    of the container's conmon or shim, because a container can mount an overlay of its own with forged
-    options.
+    """Return the path by which this process reaches the upperdir of the container's root overlay, or None. It
+    is read from the mount table of the container's conmon or shim, not the container's, which could mount an
+    overlay with forged options.
     """
     monitor = bundle.monitor
     mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))

@@ -1,7 +1,8 @@
-"""Asks containerd for a container's image, which its bundle doesn't name.
+"""Asks containerd for a container's image, which its OCI bundle doesn't name.
 
-Two calls of its gRPC API (api/services/containers/v1 and snapshots/v1), whose field numbers are stable. A
-child process makes them: gRPC's threads don't survive a fork, and our callers fork.
+That takes two calls of containerd's gRPC API (api/services/containers/v1 and snapshots/v1). We encode them by
+their protobuf field numbers, which are stable. A child process makes the calls, because gRPC's threads don't
+survive a fork, and our callers fork.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ _PATIENCE = 60
 
 @lru_cache(maxsize=256)
 def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
-    """Return the name of a container's image and the chain id of its layers. The name may refer to another
-    image by now.
+    """Return the name of a container's image, and the OCI chain id of its layers. Only the chain id
+    identifies the image for sure: the name may have been given to another image since the container started.
 
     :raises OSError: containerd doesn't answer, or doesn't know the container.
     """

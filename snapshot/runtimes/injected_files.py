@@ -1,10 +1,10 @@
-"""Recognizes the mounts and files that a runtime, its hooks or a scheduler add to a container unasked. No
-I/O.
+"""Recognizes the mounts and files that a container runtime, its hooks or a scheduler add to a container
+unasked. No I/O.
 
-They belong to the node and the allocation, and the next container gets its own, often under other names. So
-they are not volumes of the job, and no snapshot stores them. Only their names identify them: an OCI bundle
-does not say who asked for a mount, nor an overlay who wrote a file. NVIDIA's are those of its container
-toolkit and device plugin; Slurm's are those of enroot's hooks.
+They are specific to the node and the run, and the next container gets its own, often under other names. So
+they are not volumes of the job, and no snapshot stores them. We can recognize them only by their paths: an
+OCI bundle does not say who asked for a mount, nor an overlay who wrote a file. The patterns cover NVIDIA's
+container toolkit and device plugin, and enroot's hooks for Slurm.
 """
 
 from __future__ import annotations
@@ -66,19 +66,24 @@ def is_driver_file(path: str) -> bool:
 
 
 def is_hook_file(path: str, link: str) -> bool:
-    """Return whether a runtime's hooks write this file into a container's root folder.
+    """Return whether this is a file that a container runtime's hooks, such as NVIDIA's, write into the
+    container's root file system.
 
-    :param link: its text, if it is a symbolic link. Those of hooks are relative.
+    :param link: the file's target if it is a symbolic link, else "". Hooks make only relative links.
     """
     is_driver_link = link[:1] not in ("", "/") and re.fullmatch(_DRIVER_LIBRARY, path)
     return bool(is_driver_link or _HOOK_FILES.fullmatch(path))
 
 
 def is_linker_cache(path: str) -> bool:
-    """Return whether ldconfig writes this file. Both hooks and jobs run ldconfig."""
+    """Return whether a path is one of the dynamic linker's caches, which ldconfig writes. In a container,
+    either the runtime's hooks or the job may have written it.
+    """
     return bool(_LINKER_CACHES.fullmatch(path))
 
 
 def is_linker_input(path: str) -> bool:
-    """Return whether a job that writes this file has a reason to run ldconfig."""
+    """Return whether a path is an input of ldconfig: a shared library, or ld.so.conf and its includes. A job
+    that has written one may have run ldconfig itself.
+    """
     return bool(_LINKER_INPUTS.fullmatch(path))

@@ -120,8 +120,8 @@ def by_pod(text: str) -> Container:
 
 
 def job_root(container: Container) -> int:
-    """Return the pid of the job's root process: the container's first process, or its descendant if that is
-    an init.
+    """Return the pid of the job's root process in a container. That is the container's first process, unless
+    it is an init such as tini: then it is the oldest child, skipping further inits.
 
     :raises NoJobInContainerError: an init has no child, or has other children that a take would lose.
     """
@@ -174,7 +174,8 @@ def _translate_read_errors(pid: int) -> Iterator[None]:
 
 def _refuse_unclaimed_pod(found: Container) -> Container:
     """Return the container, or raise `UnknownContainerError` if it is in a Kubernetes cgroup but no runtime
-    reports it as a pod. Its owner would then be its uid, which a pod can choose freely.
+    reports it as a pod. Without a Kubernetes namespace we would derive its owner from its uid, which a pod
+    can choose freely to pose as another user.
     """
     with cgroups.node_cgroup_view():
         ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)
@@ -210,8 +211,8 @@ def _is_below(pid: int, group: str) -> bool:
 
 
 def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
-    """Yield the cgroups that the runtime created for a container. Its first process may have moved further
-    down.
+    """Yield the hierarchy number and path of each cgroup that the runtime created for a container. The
+    container's first process may be in a cgroup below that one by now.
     """
     asked = bundle.config["linux"].get("cgroupsPath") or bundle.id
     # systemd's form is SLICE:PREFIX:NAME.

@@ -1,5 +1,5 @@
-"""Describes sandboxes: containers that no runtime of root's manages. Only what the kernel says about them is
-trusted.
+"""Describes sandboxes: containers such as bubblewrap's or enroot's, which no runtime running as root manages.
+Their users could forge any record of them, so only what the kernel reports is used.
 """
 
 from __future__ import annotations
@@ -56,9 +56,11 @@ def of_pid(pid: int) -> Container | None:
 
 
 def _placeholder_of(pid: int) -> int | None:
-    """For a process of a job that was restored into a sandbox, return the pid of the placeholder: the process
-    that keeps that sandbox alive. Else return None. Such a job is outside the sandbox's user namespace. Its
-    parent is a cw-init of root's, which holds a pidfd of the placeholder.
+    """If a process belongs to a job that was restored into a sandbox (bubblewrap, enroot and the like),
+    return the pid of the process that keeps that sandbox alive; else None.
+
+    Such a job runs outside the sandbox's user namespace, so its namespaces don't lead there. Instead its
+    cw-init, which runs as root, holds a pidfd of that process.
     """
     for one in (pid, *procfs.ancestors(pid)):
         with suppress(PermissionError):
@@ -71,8 +73,9 @@ def _placeholder_of(pid: int) -> int | None:
 
 
 def _volumes(pid: int) -> tuple[Volume, ...]:
-    """Return a sandbox's volumes. Mounts inside a volume are left out: they come with it, and differ between
-    nodes.
+    """Return the host's files and folders that are mounted into a sandbox (bubblewrap, enroot and the like)
+    at its user's request. Mounts below one of them are left out: they come along with a recursive bind mount,
+    and differ between nodes.
     """
     found: list[Volume] = []
     for point, mount in sorted(mounts.visible_to(pid).items()):
@@ -83,8 +86,9 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
 
 
 def creator_of(pid: int) -> int | None:
-    """Return the uid that created the outermost user namespace between us and a process; None if the process
-    is in ours. An inner namespace may have been created by a subordinate uid.
+    """Return the uid of the user who created a process's user namespace; None if the process is in ours. Of
+    nested namespaces, the outermost below ours counts, since an inner one may have been created by one of
+    that user's subordinate uids.
     """
     ours, uid = procfs.namespace(os.getpid(), "user"), None
     with ExitStack() as opened:
@@ -98,9 +102,11 @@ def creator_of(pid: int) -> int | None:
 
 
 def _starting_uid(first: procfs.ProcessStat) -> int:
-    """Return the uid that owns a sandbox without a user namespace, which root or a setuid program made. That
-    is the uid of the parent of its first process or, if that is root (slurmstepd), of the first process
-    itself. Only the host's root could forge the latter.
+    """Return the uid of the user who owns a sandbox that has no user namespace, because root or a setuid
+    program made it.
+
+    That is the uid of the parent of the sandbox's first process. If that parent is root, as slurmstepd is, it
+    is the uid of the first process itself, which only the host's root could have chosen.
     """
     uids = (int(procfs.status(pid)["Uid"].split()[0]) for pid in (first.ppid, first.pid) if pid)
     return next(filter(None, uids), 0)

@@ -24,20 +24,20 @@ from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd,
 
 _POLL_INTERVAL = timedelta(milliseconds=5)
 _STALL_TIMEOUT = timedelta(milliseconds=1500)
-"""How long we wait for a listener's accept queue that does not get shorter. A handshake that met a full queue
-is repeated after one second.
+"""How long we keep waiting, before a pause, for a listener's accept queue that does not get shorter. It is
+above one second, after which TCP retransmits a handshake that found the queue full.
 """
 
 
 class AcceptQueueDrain:
-    """Holds back new connections to one tree's listeners, so that their accept queues run empty. An nftables
-    table drops the SYNs, which clients repeat.
+    """Holds back new connections to one tree's TCP listeners, so that the job can empty their accept queues,
+    which criu can't dump. An nftables table drops the SYNs, and clients retransmit them.
 
     :param kind: `take`, or `move` for a migration. Empty for a dump that is never restored: then nothing is
         done.
     :param name: the operation's name, unique on the node.
-    :param limit: half of the table's lifetime. It expires, since we may be suspended before the guard has a
-        deadline.
+    :param limit: the table stops dropping after twice this time. It must do so by itself, since our process
+        may be suspended before the guard has a deadline at which to clean up.
     :param alone: the tree is the whole job, so connections from other machines don't matter.
     """
 
@@ -50,8 +50,9 @@ class AcceptQueueDrain:
         self._since = 0.0
         self._receivers: set[PortPair] = set()
         self.facts: DumpedConnections = {}
-        """What :meth:`check` found after the dump, as JSON: the connection ends that no descriptor holds, so
-        that criu left them out (`unheld`), and the local `addresses` of the tree's connections.
+        """What :meth:`check` found after the dump, as JSON for the coordinator. `unheld` lists the TCP
+        connection ends that criu left out because no descriptor holds them, and `addresses` the local
+        addresses of the tree's connections.
         """
 
     def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
@@ -131,8 +132,8 @@ class AcceptQueueDrain:
         in_transit.refuse(in_transit.awaited(ends, self._receivers))
 
     def hand_over(self) -> None:
-        """Forget our nftables table that drops SYNs, because another of the same name has replaced it, and
-        that one is not ours to delete.
+        """Make :meth:`end` leave the nftables table in place. Call it when a migration has replaced our
+        table, which drops SYNs, by its own of the same name, and will delete that itself.
         """
         self._listeners = set()
 
@@ -149,7 +150,9 @@ class AcceptQueueDrain:
 
 
 def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
-    """Return the nft commands that recreate the table, which drops SYNs to these listeners."""
+    """Return the nft commands that create or replace the table `table`, which drops SYNs to these listeners
+    for the time `lifetime`. With `alone`, it drops only those from this machine.
+    """
     places = {(one.local, one.local_port) for one in listeners}
     ports = ", ".join(sorted({str(port) for _, port in places}))
     timeout = f"timeout {lifetime.total_seconds():.0f}s"

@@ -1,5 +1,6 @@
-"""Finds the TCP connection ends that no descriptor holds, so that criu does not see them: those that wait for
-`accept`, and closed ones that have not delivered everything. A skeleton that has the other end is incomplete.
+"""Finds the TCP connection ends that no descriptor holds, so that criu does not dump them: those that wait
+for `accept`, and closed ones that have not delivered everything. If the job holds the other end of one, a
+restore of it would lose data.
 """
 
 from __future__ import annotations
@@ -41,10 +42,12 @@ class InTransitEnd(NamedTuple):
     remote: str
     remote_port: int
     queued: bool
-    """Whether it waits to be accepted; otherwise it is closed."""
+    """True if this end of the connection waits in a listener's accept queue; false if its process has closed
+    it while it still has something to deliver.
+    """
     complete: bool
-    """Whether this connection waits to be accepted although its client has already closed it, and so may have
-    exited.
+    """Whether this connection waits to be accepted although its client has already sent everything and closed
+    it. The client process may have exited by now.
     """
     empty: bool
     """Whether this connection end has nothing but a FIN left to read or to deliver."""
@@ -76,8 +79,9 @@ class DumpedConnections(TypedDict, total=False):
 
 
 def find(listeners: Collection[int]) -> list[InTransitEnd]:
-    """Return the connections in the queues of these listeners (inodes), and all closed sockets of our network
-    namespace that still deliver data. The kernel does not say whose those were.
+    """Return the TCP connection ends that no descriptor holds: those in the accept queues of these listeners
+    (given by inode), and closed sockets that still deliver data. The latter are those of our whole network
+    namespace, since the kernel does not say which process closed them.
     """
     # In this order no connection slips through: it goes from SYN_RECV to the queue.
     found = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
@@ -119,8 +123,9 @@ def receiving(sockets: Iterable[Any]) -> set[PortPair]:
 
 
 def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> Iterator[InTransitEnd]:
-    """Yield those connection ends, left out of a dump, whose other end still expects data. `receivers` has
-    the ports of the sockets that do.
+    """Yield those of the TCP connection ends that a dump left out (`unheld`) whose peer socket still expects
+    data from them. `receivers` has the local and remote port of each of the tree's sockets that can still
+    receive.
     """
     return (one for one in unheld if one.other_end in receivers)
 

@@ -1,7 +1,9 @@
-"""Resets a restored tree's TCP connections to processes outside the job.
+"""Resets a restored tree's TCP connections to processes outside the job, so that the job notices that they
+are dead.
 
-Their other end has moved on, or knows another address. It may never say so: a firewall drops packets of
-unknown connections, and a job that only waits for an answer sends nothing.
+The outside peer has closed such a connection since the snapshot, or its sequence numbers or the job's address
+have changed. Without our reset the job might wait for ever: a firewall drops packets of unknown connections,
+and a job that only waits for an answer sends nothing that would provoke a reset.
 """
 
 from __future__ import annotations
@@ -35,10 +37,11 @@ def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[l
 
 
 def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
-    """Send each of these restored connections a RST that appears to come from its other end. Unread data
-    stays. Connections that are still connecting, or have received their FIN, are left alone.
+    """Send each of these restored TCP connections a RST that appears to come from its other end. The job can
+    still read the data that it had received. Connections that are still connecting, or have received their
+    FIN, are left alone.
 
-    :returns: notes on those for which that failed.
+    :returns: a message for the user about each connection that could not be reset.
     """
     for isk in in_transit.tcp_sockets_in_images(folder) if connections else ():
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)

@@ -72,8 +72,8 @@ class InheritanceSource:
         self._cpuset = own if own != _cpuset(self.pid) else None  # a container's monitor is outside of it
 
     def cpus(self) -> set[int]:
-        """Return the CPUs that the tree is given right now. Kubernetes keeps changing those of pods that
-        share CPUs.
+        """Return the CPUs that the tree is allowed right now by its cpuset or its parent's affinity. They are
+        read anew each time, because Kubernetes keeps changing the cpusets of pods that share CPUs.
         """
         with suppress(OSError):
             return set(_read_id_list(self._cpuset)) if self._cpuset else os.sched_getaffinity(self.pid)

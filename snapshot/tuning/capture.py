@@ -31,12 +31,12 @@ from cw_snapshot.snapshot.tuning.records import (
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, OSError)
 _SMALL = 64 << 20
-"""The size limit, in bytes, on a process's first mapping for reading each thread's own NUMA policy. That read
-of numa_maps makes the kernel walk the mapping, once for each thread.
+"""We read each thread's own NUMA policy only if the process's first memory mapping has at most this many
+bytes. Reading it from numa_maps makes the kernel walk that mapping's page tables, once for each thread.
 """
 _READER_THREADS = 8
 IOPRIO_OF_THREAD = 1
-"""Makes ioprio_get(2) and ioprio_set(2) address one thread (IOPRIO_WHO_PROCESS)."""
+"""The `which` argument that makes ioprio_get(2) and ioprio_set(2) address one thread (IOPRIO_WHO_PROCESS)."""
 
 
 @dataclass(slots=True)
@@ -127,8 +127,8 @@ class TuningCapture:
             self._seen = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
 
     def read_cpus(self, tree: Tree) -> None:
-        """Read each thread's CPU affinity. Call it in the pause, because libraries pin a thread for a moment
-        while they run.
+        """Read each thread's CPU affinity. Call it in the pause: some libraries change a thread's affinity
+        for a moment, so a value read earlier might no longer hold in the snapshot.
         """
         assert self._origin is not None
         self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)

@@ -33,8 +33,8 @@ _WARNINGS = {
 
 
 def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int, int] | None:
-    """Map each CPU that the job's threads were pinned to (`used`) to a CPU of its own among those that the
-    restored job gets (`new`). Returns None if those are too few.
+    """Return a dict from the CPUs that the job's threads were bound to at the take (`used`) to distinct CPUs
+    among those that the restored job gets (`new`). Returns None if it gets too few.
     """
     if set(old.cpus) <= set(new.cpus):
         return {cpu: cpu for cpu in used}
@@ -85,8 +85,8 @@ class _TuningFitter:
         used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
         self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
         self.dropped: dict[str, str] = {}
-        """The settings that can't be kept on this node: for each warning's code, a text that describes the
-        first case.
+        """The kinds of settings that can't be restored on this node. Each key is a warning's code, such as
+        `cpu-affinity`, and its value is the evidence text about the first process affected.
         """
         if self._cpus is None:
             self.dropped["cpu-affinity"] = (

@@ -1,7 +1,8 @@
-"""Reads the settings that a child inherits from a process, besides ids, environment and descriptors.
+"""Reads the settings that a child inherits from a process, such as resource limits, umask, nice value and CPU
+affinity. User ids, environment and descriptors are handled elsewhere.
 
-A job that an agent starts is the agent's descendant, but must get these from whoever asked for it. cw-init
-sets them (criu_cow_c/init/init_identity.c).
+A job that an agent starts is the agent's descendant, but must get these settings from the user's command that
+asked for the start. cw-init sets them (criu_cow_c/init/init_identity.c).
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ That command ignores or handles them itself, so their disposition says nothing a
 
 @dataclass(frozen=True, slots=True)
 class InheritedSettings:
-    """The process settings that a job inherits from whoever asked for its start. The defaults are those of a
-    process that nobody has changed. None and () keep the value of the process that starts the job.
+    """The resource limits, umask, nice value, CPU affinity and similar settings that a job gets from the
+    command that asked for its start. The defaults are the kernel's. A field that is None or () is not set, so
+    the job inherits it from the process that actually starts it.
     """
 
     oom_score_adj: int = 0
@@ -44,9 +46,11 @@ class InheritedSettings:
     ignored_signals: int = 0
     """The ignored signals as a mask, like SigIgn in /proc/PID/status."""
     limits: tuple[int, ...] = ()
-    """The soft and hard value of each resource limit in turn, by resource number; -1 is unlimited."""
+    """The job's resource limits (setrlimit(2)) as a flat tuple: the soft and the hard value of resource 0,
+    then of resource 1, and so on. -1 is unlimited.
+    """
     scheduler: tuple[int, ...] = ()
-    """The scheduling policy and priority."""
+    """The job's CPU scheduling policy and priority, as a pair of numbers for sched_setscheduler(2)."""
     nice: int | None = None
     umask: int | None = None
     thp_disabled: int | None = None
@@ -57,7 +61,9 @@ class InheritedSettings:
     """The NUMA policy's mode, followed by the mask of its nodes in words of 64 bits."""
 
     def options(self) -> list[str]:
-        """Return the options that make cw-init apply these settings."""
+        """Return the `--inherit=NAME=VALUE` options that make cw-init give the job these resource limits,
+        umask, CPU affinity and other process settings.
+        """
         return [
             f"--inherit={name}={value if isinstance(value, int) else ','.join(map(str, value))}"
             for name, value in asdict(self).items()
@@ -65,20 +71,21 @@ class InheritedSettings:
         ]
 
     def for_restore(self) -> InheritedSettings:
-        """Return only the settings that a restored job inherits, because criu does not set them.
+        """Return a copy with only the settings that a restored job should inherit, because criu may not set
+        them: OOM score adjustment, coredump filter, I/O priority, timer slack and NUMA policy.
 
-        criu skips an OOM score of 0 and an unset login uid (criu/cr-restore.c, prepare_proc_misc), and may be
-        unable to replace a login uid that is set. It runs as root, so it does not get the caller's
-        personality.
+        criu skips an OOM score of 0 and an unset login uid (criu/cr-restore.c, prepare_proc_misc). The login
+        uid is still left unset here, since criu may be unable to replace one that is set. The personality(2)
+        flags are left out because criu, which runs as root, would inherit them from the requesting user.
         """
         return InheritedSettings(
             self.oom_score_adj, self.coredump_filter, self.io_priority, self.timer_slack, numa=self.numa
         )
 
     def with_network_limits(self) -> InheritedSettings:
-        """Return the settings with the limits on locked memory and open files raised to at least our own. An
-        agent's systemd unit sets these two for its jobs: under a login shell's limits, RDMA fails and rank 0
-        runs out of sockets.
+        """Return a copy in which RLIMIT_MEMLOCK and RLIMIT_NOFILE are at least as high as this process's. An
+        agent's systemd unit raises these two for the sake of its jobs: under a login shell's limits, RDMA
+        fails and rank 0 runs out of sockets.
         """
         limits = list(self.limits)
         for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():
@@ -87,15 +94,17 @@ class InheritedSettings:
         return replace(self, limits=tuple(limits))
 
     def to_wire(self) -> str:
-        """Encode the settings for another machine. CPUs and NUMA nodes are left out, since it has different
-        ones.
+        """Encode these process settings (resource limits, umask and so on) as JSON, for starting a job on
+        another machine. CPU affinity and NUMA policy are left out, since that machine has other CPUs and
+        nodes.
         """
         return json.dumps(asdict(replace(self, cpus=(), numa=())))
 
     @classmethod
     def from_wire(cls, text: str) -> InheritedSettings:
-        """Decode the result of :meth:`to_wire`. An empty text gives the defaults, and fields of later
-        releases are ignored.
+        """Decode the process settings for a job (resource limits, umask and so on) from the JSON of
+        :meth:`to_wire`. An empty text gives the defaults, and fields that a later version of cw-snapshot has
+        added are ignored.
         """
         document, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
         values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in document.items()}
@@ -106,9 +115,10 @@ DEFAULT_SETTINGS = InheritedSettings()
 
 
 def of_process(pid: int) -> InheritedSettings:
-    """Read the settings that a child of this process would inherit.
+    """Read the resource limits, umask, nice value, CPU affinity and similar settings that a child of the
+    process `pid` would inherit.
 
-    :raises ProcessGoneError, OSError: it has exited.
+    :raises ProcessGoneError, OSError: the process has exited.
     """
     status, base = procfs.status(pid), procfs.PROC / str(pid)
 

@@ -16,8 +16,8 @@ from cw_snapshot.snapshot.tuning.records import MAX_NUMA_NODES, NumaPolicy
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
 PREFER, BIND, PREFER_MANY = 1, 2, 5
 _FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
-"""The bit of each NUMA policy flag, by its name in numa_maps. `relative` is left out: numa_maps shows the
-nodes that this flag has already resulted in.
+"""The bit of each NUMA policy flag, by its name in /proc/PID/numa_maps. `relative` is left out: numa_maps
+shows the nodes after that flag has been applied, so setting it again would remap them twice.
 """
 MODE_BITS = 0xFF
 _LINE = re.compile(
@@ -37,16 +37,18 @@ def parse(line: str) -> tuple[int, NumaPolicy] | None:
 
 
 def of_mappings(tid: int) -> dict[int, NumaPolicy]:
-    """Return the policy of each mapping by its start address; a mapping without one shows the thread's. This
-    is slow, because it walks all page tables.
+    """Return the NUMA policy of each memory mapping of a thread's process, by start address. A mapping
+    without a policy of its own shows that thread's. This is slow, because the kernel walks all page tables
+    for numa_maps.
     """
     with open(f"/proc/{tid}/numa_maps", errors="replace", newline="\n") as lines:  # noqa: PTH123
         return dict(filter(None, map(parse, lines)))
 
 
 def of_first_mapping(tid: int) -> NumaPolicy | None:
-    """Return the policy of a thread's first mapping, quickly. The kernel walks a mapping only when its line
-    is needed (fs/seq_file.c, seq_read_iter), so we read no further than the policy.
+    """Return the NUMA policy in the first line of a thread's numa_maps: the thread's own, unless the first
+    mapping has one from mbind(2). It is quick because we read no further, and the kernel walks a mapping's
+    page tables only when its line is read (fs/seq_file.c, seq_read_iter).
     """
     fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
     try:

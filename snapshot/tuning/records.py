@@ -1,5 +1,5 @@
-"""How a tree's metadata records its CPU affinity, NUMA policies and other settings that criu drops. None
-always means "as inherited".
+"""The records in which a tree's metadata keeps its CPU affinity, NUMA policies and other settings that criu
+drops. A field that is None means that the job has not changed that setting from what it inherited.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class CpuAllocation:
     cpu_nodes: tuple[int, ...]
     """The NUMA node of each CPU in :attr:`cpus`."""
     nodes: tuple[int, ...]
-    """The NUMA nodes whose memory it may use."""
+    """The numbers of the NUMA nodes whose memory the tree may use."""
 
 
 @dataclass(frozen=True, slots=True)

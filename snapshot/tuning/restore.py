@@ -30,11 +30,13 @@ WritePieces = Callable[[int, Sequence[Piece]], None]
 
 
 class RestoredTuning:
-    """Restores one tree's CPU affinity, NUMA policies and other tuning on this node.
+    """Restores one tree's CPU affinity, NUMA policies and other settings that criu drops, adapted to this
+    node.
 
     :param metadata: the tree's metadata; only `tuning` is read.
-    :param source_pid: the process whose CPUs and NUMA nodes the tree gets, if not ours: the process that
-        keeps the target container alive, or an ordinary user's command.
+    :param source_pid: the process whose allowed CPUs and NUMA nodes the tree gets; 0 for this process. It is
+        the process that keeps the target container alive, or the command of a non-root user who asked for the
+        restore.
     """
 
     def __init__(self, metadata: Mapping[str, Any], source_pid: int = 0) -> None:
@@ -62,9 +64,11 @@ class RestoredTuning:
                 self._node_of = dict(zip(new.cpus, new.cpu_nodes, strict=False))
 
     def write(self, pid: int, write: WritePieces, pieces: Sequence[Piece]) -> None:
-        """Write pages of a process to the NUMA nodes where it would have put them.
+        """Write restored pages into a process with the callback `write`, so that they land on the NUMA nodes
+        where that process would have allocated them.
 
-        A page that we write for it follows our own thread's policy (mm/mempolicy.c, get_vma_policy).
+        The kernel places a page by the NUMA policy of the thread that writes it (mm/mempolicy.c,
+        get_vma_policy), so our thread adopts the process's policy meanwhile.
         """
         if (process := self._processes.get(pid)) is None:
             write(pid, pieces)
@@ -159,7 +163,9 @@ def _without_oom(policy: NumaPolicy) -> NumaPolicy:
 def _changes(
     process: ProcessTuning, pid: int, tids: Mapping[int, int]
 ) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yield the name and setter of each setting that can be changed from outside the process."""
+    """Yield a name for messages, and a function that restores it, for each of a process's settings that
+    another process can change: coredump filter, TCP options, CPU affinity, I/O priority and timer slack.
+    """
     if process.coredump_filter is not None:
         yield "coredump filter", partial(_write_proc_file, pid, "coredump_filter", process.coredump_filter)
     for options in process.sockets:
@@ -185,7 +191,9 @@ def _set_io_priority(tid: int, priority: int) -> None:
 def _calls(
     process: ProcessTuning, pid: int, tids: Mapping[int, int]
 ) -> Iterator[injected_calls.InjectedCall]:
-    """Yield the system calls to inject for NUMA policies, which only a thread itself can set."""
+    """Yield the mbind(2) and set_mempolicy(2) calls that restore a process's NUMA policies. They must be
+    injected into its threads, because no other process can set these policies.
+    """
 
     def arguments(policy: NumaPolicy) -> tuple[int, bytes, int]:
         words = numa_policies.mask(policy)

@@ -17,7 +17,9 @@ from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.tuning.records import TcpOptions
 
 _TCP_NOTSENT_LOWAT = 25
-"""The option's number (linux/tcp.h), which the `socket` module of the bundle's Python lacks."""
+"""The number of the socket option TCP_NOTSENT_LOWAT (linux/tcp.h). The Python that ships in cw-snapshot's
+release archive lacks it in its `socket` module.
+"""
 
 _NAME_BYTES = 16
 """The size of a congestion control algorithm's name (TCP_CA_NAME_MAX)."""
@@ -47,8 +49,9 @@ def _congestion(fd: int) -> str:
 
 
 def read(pid: int) -> dict[TcpOptions, int]:
-    """Return the options of each TCP socket of a process that has any set, with the socket's inode. Call it
-    while the job runs.
+    """Read the options that criu drops (user timeout, TCP_NOTSENT_LOWAT, congestion control) from a process's
+    TCP sockets. Returns a dict from each socket's options to its inode, without sockets that have only
+    defaults. Call it before the pause.
     """
     fds = [d.fd for d in procfs.descriptors(pid) if d.target.startswith("socket:[")]
     if not fds:
@@ -89,7 +92,8 @@ def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -
 
 
 def apply(pid: int, options: TcpOptions) -> None:
-    """Set TCP options on a socket of a process.
+    """Set the options that criu drops (user timeout, TCP_NOTSENT_LOWAT, congestion control) on one TCP socket
+    of a restored process.
 
     :raises OSError: an option can't be set.
     """

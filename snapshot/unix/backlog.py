@@ -69,13 +69,14 @@ def stop(
     *,
     alone: bool,
 ) -> Tree:
-    """Stop a tree once no data waits in its unaccepted unix connections. After an error the tree runs.
+    """Stop a tree at an instant when no data waits in unix connections that it has not accepted, since criu
+    can't dump that data. Until then, resume it briefly and try again. After an error the tree runs.
 
     :param stop_all: stops a running tree, and begins the pause.
-    :param on_orphan: as for :func:`trees.stop`.
+    :param on_orphan: passed on to :func:`trees.stop`.
     :param alone: the tree is the whole job.
-    :raises NotAcceptedError: the job did not accept in time. Four such attempts add up to half of the allowed
-        pause.
+    :raises NotAcceptedError: the job did not accept in time. It gets an eighth of the allowed pause, so that
+        four attempts use half of it.
     """
     timeout = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
     deadline = (
@@ -109,8 +110,9 @@ def stop(
 
 
 def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list[TreeProcess]:
-    """Return the processes to resume so that waiting unix connections get accepted, parents first: the
-    listening ones, and the children of any that would notice a stopped child.
+    """Return the processes to resume so that waiting unix connections get accepted, parents first. They are
+    the `servers`, which hold the listeners, and the children of any resumed process that would notice a
+    stopped child, by SIGCHLD or wait(2).
     """
     found, watched = [], set[int]()
     for member in tree.living:
@@ -128,8 +130,9 @@ def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:
 
 
 def _blocked(tree: Tree) -> list[_BlockedListener]:
-    """Return the stopped tree's listeners whose queues hold data that a dump would lose. A client that has
-    closed its end counts, since it may have been the job's.
+    """Return the stopped tree's unix listeners that have unaccepted connections with data, which a dump would
+    lose. A connection whose client has closed it always counts, since that client may have been a process of
+    the job.
     """
     if not (busy := [one for one in _listeners(tree).values() if one.waiting]):
         return []

@@ -1,8 +1,9 @@
-"""Reconnects a restored job's datagram sockets to collectors outside it, such as syslog or a statsd agent.
+"""Reconnects a restored job's unix datagram sockets to receivers outside the job, such as syslog or a statsd
+agent.
 
 criu would connect them as root, and fail where nothing listens. We let it restore them unconnected, and then
-connect each with the rights of the process that holds it. Otherwise its sends fail, as they do when the
-collector stops.
+connect each with the rights of the process that holds it. If that fails, the job's sends on that socket fail,
+as they do when the receiver stops.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ def paths(folder: Path) -> list[str]:
 
 
 def disconnect(folder: Path) -> dict[int, bytes]:
-    """Remove the outside peers from criu's images. Returns their names, by the file id of the job's
-    socket.
+    """Edit criu's images so that unix datagram sockets which were connected to a socket outside the job are
+    restored unconnected. Returns the address (path or abstract name) that each was connected to, by its id in
+    files.img.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     outside = {e.usk.ino: bytes(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL}
@@ -56,12 +58,12 @@ def disconnect(folder: Path) -> dict[int, bytes]:
 def reconnect(
     folder: Path, names: Mapping[int, bytes], pids: Mapping[int, int], root: Root, owner: Credentials | None
 ) -> list[str]:
-    """Connect the restored sockets to their outside peers while criu still holds the tasks. Returns a note
-    for each peer that can't be reached.
+    """Connect the job's restored unix datagram sockets to their peers outside the job, while criu still keeps
+    the processes stopped. Returns a message for the user about each peer that can't be reached.
 
-    :param names: what :func:`disconnect` returned.
-    :param pids: each task's pid in our namespace, by its pid in the images.
-    :param owner: the job's owner. Groups that the owner has left since are not used for connecting.
+    :param names: each peer's address, by the id of the job's socket in files.img (from :func:`disconnect`).
+    :param pids: each process's pid in this process's pid namespace, by its pid in the images.
+    :param owner: the job's owner. Groups that the owner has left since the take are not used for connecting.
     """
     left, notes = dict(names), []
     for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():

@@ -41,7 +41,9 @@ class UnixSocket:
     """For a listener, the inodes of the clients that it has not accepted; 0 for one that is closed."""
     unread: int = 0
     unsent: int = 0
-    """Not 0 while the other end has not read all that this one sent."""
+    """The kernel memory, in bytes, of the data that this socket has sent and its other end has not read yet;
+    0 if everything was read.
+    """
     shutdown: int = 0
 
 

@@ -28,8 +28,9 @@ _RECONNECTING = re.compile(
     r"|(/var)?/run/(nscd/socket|nslcd/socket|(samba/)?winbindd/pipe|munge/munge\.socket\.2"
     r"|systemd/(userdb/[^/]+|resolve/io\.systemd\.Resolve|journal/(dev-log|syslog)))"
 )
-"""Name and log services whose client libraries connect for each request, or again when they find the
-connection closed."""
+"""Matches the socket paths of name, authentication and log services whose client libraries reconnect by
+themselves. An idle connection to one needs no warning, although a restored job finds it closed.
+"""
 _NOT_DUMPABLE = "a unix connection to a process outside the job can't be dumped"
 _BOTH_WAYS = 3
 _CREDENTIALS = struct.Struct("=iII")
@@ -42,11 +43,13 @@ class ExternalConnection:
 
     end: UnixSocket
     holder: str
-    """The process and descriptor that hold it, for messages."""
+    """A text for messages that names the job's process and the descriptor that hold this socket."""
     stdio: bool = False
     peer_name: bytes = b""
     program: str = ""
-    """The process outside the job at the other end of the connection, if we can see it."""
+    """The name and pid of the process outside the job at the other end of the connection, for messages; "" if
+    we can't see it.
+    """
     descriptors_in_flight: bool = False
 
 
@@ -82,9 +85,10 @@ def finding_for(one: ExternalConnection) -> Finding | None:
 
 
 def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Yield a finding for each unix connection that leaves the job and won't simply be restored.
+    """Yield a finding for each unix connection between the job and a process outside it: a refusal if it
+    can't be dumped, or a warning if a restored job will find it closed. Harmless ones are left out.
 
-    :param viewer: a process of the job's network namespace.
+    :param viewer: the pid of any process in the job's network namespace.
     """
     holders: dict[int, list[tuple[ProcessInfo, int]]] = {}
     for process in facts:
@@ -110,8 +114,9 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 
 def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Finding]:
-    """Refuse a unix socket that belongs to another network namespace, since criu looks only in the job's. An
-    accepted socket belongs to its client's (net/unix/af_unix.c, unix_stream_connect).
+    """Refuse a unix socket of the job that belongs to another network namespace, since criu looks only in the
+    job's. That can happen to an accepted socket, which belongs to its client's namespace (net/unix/af_unix.c,
+    unix_stream_connect).
     """
     with suppress(OSError):  # closed meanwhile
         link = procfs.PROC / f"{process.member.pid}/fd/{fd}"

@@ -1,8 +1,8 @@
-"""Fills in the other end of each unix socket in criu's images, since we make criu dump the sockets without
-their peers.
+"""Fills in the peer of each unix socket in criu's images, after the dump.
 
-criu_cow_c/dump_fixes/unix_peers.c has hidden those, and recorded them. A connection to a process outside the
-job stays as criu saw it: closed by the other end, with what the job had not read yet.
+Our library in criu hides the peers from criu, and records them in a file
+(criu_cow_c/dump_fixes/unix_peers.c). A connection to a process outside the job stays as criu saw it: closed
+by the other end, and holding the data that the job had not read yet.
 """
 
 from __future__ import annotations
@@ -31,17 +31,18 @@ _INODE_AND_FAMILY = struct.Struct("=I2x")
 
 
 def prepare(folder: Path) -> None:
-    """Create the file in which our library in criu records the sockets' peers. It does so only if the file
-    exists before the dump.
+    """Create the empty file in which our library in criu records the peer of each unix socket. The library
+    records them only if that file exists before the dump.
     """
     (folder / _PEERS_FILE).touch()
 
 
 def patch_images(folder: Path) -> list[Finding]:
-    """Reconnect each unix socket in criu's images to its peer. Returns warnings about connections that the
-    job can't open again.
+    """Write each unix socket's peer into criu's images; our library hid the peers from criu during the dump.
+    Returns a warning for each socket pair with one end outside the job, which a restored job finds closed.
 
-    :raises NotAcceptedError: somebody resumed the job before the dump, and it sent what criu can't read.
+    :raises NotAcceptedError: data waits in a connection that is not accepted, where criu can't read it. The
+        job must have been continued by another process between our stop and the dump.
     """
     notes = folder / _PEERS_FILE
     if not notes.exists():
@@ -85,8 +86,9 @@ def _peer_names(data: bytes) -> dict[int, bytes]:
 
 
 def _clear_name(usk: Any) -> None:
-    """Clear a socket's name in its image entry. An accepted socket has its listener's name, which may be a
-    daemon's; criu would unlink that (criu/sk-unix.c, unlink_sk), and never binds it.
+    """Clear the path of a unix socket in its entry in criu's images. An accepted socket has its listener's
+    path, which may belong to a daemon outside the job. On restore criu would unlink that path
+    (criu/sk-unix.c, unlink_sk), although it never binds such a socket.
     """
     usk.name = b""
     for field in ("file_perms", "name_dir", "deleted"):

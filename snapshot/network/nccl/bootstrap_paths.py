@@ -1,5 +1,5 @@
-"""Tests the network paths over which NCCL's ranks bootstrap, by listening and connecting as they do, in their
-network namespace.
+"""Tests over which NICs a job's ranks can reach each other for NCCL's bootstrap: the TCP connections with
+which they set up a communicator. It listens and connects as they would, in their network namespace.
 """
 
 from __future__ import annotations
@@ -31,19 +31,21 @@ restore may need.
 
 @dataclass(frozen=True, slots=True)
 class BootstrapGroup:
-    """The ranks of a tree that share one network namespace and one bootstrap address, with our test listeners
-    there.
+    """The ranks of a tree that share one network namespace and one IP address for setting up NCCL
+    communicators. It also holds the listeners that we open in that namespace, to test over which NICs other
+    nodes can reach them.
     """
 
     statuses: Sequence[NcclStatus]
     address: str
     listeners: Mapping[str, tuple[str, int]]
-    """The address and port of our test listener on each NIC, by the NIC's name. The listener at the ranks'
-    original bootstrap address has the empty name, and is missing if that address is gone.
+    """The address and port of the socket that we open on each NIC to test whether other nodes can reach it,
+    by the NIC's name. The key "" is for the address that NCCL originally chose for its bootstrap, and is
+    missing if the node no longer has that address.
     """
     token: str
-    """The random text that the listeners send. It identifies them, since another machine may have the same
-    address on another NIC.
+    """The random text that our test listeners send to whoever connects. It proves that a connection has
+    reached this node, and not another machine that has the same address on another network.
     """
 
     def to_json(self) -> dict[str, Any]:
@@ -56,8 +58,10 @@ class BootstrapGroup:
         }
 
     def reachable_nics(self, targets: Mapping[str, Sequence[Any]], timeout: timedelta) -> list[str]:
-        """Connect to another node's test listener on each NIC, given its address, port and identifying token,
-        and return the NICs on which the right token came back.
+        """Return the names of the NICs over which these ranks can reach another node.
+
+        :param targets: by NIC, the address and port of a test listener on that node, and the random text that
+            it must send to prove that it is the right one.
         """
 
         def answers(nic: str) -> bool:
@@ -73,8 +77,8 @@ class BootstrapGroup:
             return [nic for nic, good in zip(targets, threads.map(answers, targets), strict=True) if good]
 
     def bind(self, nic: str) -> None:
-        """Make the ranks' future communicators listen on this NIC; the empty name means their original
-        address.
+        """Make these ranks set up their future NCCL communicators over the NIC `nic`; "" means the address
+        that NCCL originally chose.
         """
         ranks = NcclRanks(status["pid"] for status in self.statuses if "address" in status)
         ranks.send(f"bind {self.listeners[nic][0]}" if nic else "bind")
@@ -82,8 +86,9 @@ class BootstrapGroup:
 
 @contextmanager
 def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
-    """Group a tree's ranks by bootstrap address, and run test listeners for each group until the block ends.
-    Ranks with a link-local address are left out: it means nothing without its NIC.
+    """Group a tree's ranks by the IP address at which they set up NCCL communicators, and yield the groups.
+    Until the block ends, each group has a listener on each NIC, so that other nodes can test which NICs reach
+    it. Ranks with a link-local address are left out, since that does not say which NIC it is on.
     """
     alike: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
     for status in statuses:
@@ -95,9 +100,9 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
 
 
 def _bootstrap_address(status: NcclStatus) -> str:
-    """Return the address at which a rank's NCCL bootstraps. An older version of our libcwnccl.so does not
-    report it; then use the address with the most listeners, since NCCL keeps several there for each
-    communicator.
+    """Return the IP address at which a rank's NCCL listens to set up communicators. If an older version of
+    our libcwnccl.so does not report it, use the address at which the process has the most listening sockets:
+    NCCL keeps several there for each communicator.
     """
     if "address" in status:
         return str(status["address"])

@@ -111,8 +111,8 @@ class NcclRanks:
         ]
 
     def try_send(self, command: str) -> list[NcclStatus]:
-        """Like :meth:`send`, but never raise: a process that fails gets the state `silent`, or `gone` if it
-        has exited.
+        """Send a command to our NCCL wrapper in each process, and return the status that each reports. Never
+        raises: a process that refuses or does not answer gets the state `silent`, or `gone` if it has exited.
         """
         return [_try_request(pid, command) for pid in self.pids]
 
@@ -136,8 +136,9 @@ class NcclRanks:
             thread.join()
 
     def resume(self, limit: timedelta) -> list[NcclStatus]:
-        """Let all ranks continue, with new communicators if need be. Returns the statuses of those that don't
-        run within `limit`.
+        """Tell our NCCL wrapper in each rank to let the job's NCCL calls continue, after recreating any
+        communicators that were destroyed. Returns the status reports of the ranks that are not running again
+        within `limit`.
         """
         left: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
         for _ in polls(limit):
@@ -174,8 +175,8 @@ def describe_statuses(statuses: Iterable[NcclStatus]) -> list[str]:
 
 
 def polls(limit: timedelta) -> Iterator[None]:
-    """Yield once for each poll until `limit` has passed. The interval grows to a tenth of the time waited, so
-    that a long wait costs few polls.
+    """Drive a polling loop: yield at once, and then after each sleep, until `limit` has passed. The sleep
+    grows to a tenth of the time waited, so that a long wait costs few polls.
     """
     begun = time.monotonic()
     yield

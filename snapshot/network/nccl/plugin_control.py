@@ -1,9 +1,10 @@
-"""Sends commands to our NCCL net plugin in a process (docs/internals/net-plugin.md), or with `kind` "nccl" to
-libcwnccl.so.
+"""Sends commands to our NCCL net plugin in a job's process (docs/internals/net-plugin.md). With
+`kind="nccl"`, the functions address libcwnccl.so, our wrapper of NCCL, instead.
 
-Its control socket has a name in the network namespace of the process, and is found through the process's
-descriptors: the name outlives a snapshot, pids and namespaces don't. Any user can bind such a name, and a job
-can answer anything: the listener is checked, and answers are limited in time, size and depth.
+Each library listens on an abstract unix socket in the process's network namespace. We find its name through
+the process's descriptors, since the name stays the same after a restore, while pids and namespaces change.
+Any user can bind such a name, and a job can answer anything. So we check which process listens, and limit the
+time, size and JSON depth of answers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ inode, name and which of our libraries it belongs to. Other names there may hold
 """
 _LISTENS = b"00010000"
 _MAX_ANSWER_BYTES = 4 << 20
-"""The size limit of an answer in bytes, enough for about 30,000 lanes (a lane is one path to a peer)."""
+"""The most bytes that we accept in one answer of our NCCL libraries in a job. It is enough for the net plugin
+to report about 30,000 network paths to peers.
+"""
 _MAX_ANSWER_DEPTH = 8
 _UCRED = struct.Struct("iII")
 

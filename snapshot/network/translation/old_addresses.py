@@ -1,11 +1,13 @@
-"""Redirects the new connections that a restored job makes to addresses of its earlier allocation.
+"""Redirects the new connections that a restored job makes to the addresses of the nodes that it ran on
+before.
 
 We can't rewrite MASTER_ADDR in an environment, or an address in a variable. So an nftables table on the job's
 node redirects old addresses to new ones. Established connections already use new addresses, because their
 images were rewritten. A new address must never be translated, even if it was another node's old one.
 
-conntrack treats a connection that it picks up midstream as new, so only a SYN is redirected. The socket of a
-killed rank keeps retransmitting to its dead peer, and would get the very endpoints of its restored successor.
+Of TCP, only connections that begin with a SYN are redirected, although conntrack also treats one that it
+first sees midstream as new. The reason: the socket of a killed rank keeps retransmitting to its dead peer. If
+that were redirected, it would have the same addresses and ports as the restored connection.
 """
 
 from __future__ import annotations
@@ -20,14 +22,17 @@ from cw_snapshot.snapshot.kernel.net import conntrack, nft
 from cw_snapshot.snapshot.network.translation.route_records import Redirect
 
 EXEMPT = 0x1E
-"""Datagrams with this SO_MARK are never redirected. Common network plugins use higher bits."""
+"""The SO_MARK that exempts UDP datagrams from our redirection of a restored job's old addresses. The value is
+low because common container network plugins use the higher bits.
+"""
 VIEW_CHAINS = {
     "as_dialled": "filter hook output priority -1",
     "as_sent": "filter hook output priority 1",
     "as_answered": "filter hook input priority -1",
 }
-"""The netfilter hook of each nftables chain that gives redirected packets their socket's addresses, so that
-criu's rules for blocking a connection match them (:func:`view_rules`).
+"""The hook and priority of three nftables chains, by chain name. Around priority 0, they give packets that
+NAT redirects the remote address that their socket sees, so that criu's rules for blocking a connection match
+them (:func:`view_rules`).
 """
 
 
@@ -42,13 +47,15 @@ class TranslationFailedError(CwError):
 
 
 def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
-    """Return rules, by chain, that make redirected packets show their socket's addresses at netfilter
-    priority 0.
+    """Return nft rules, by chain name, that undo our NAT for the filters at netfilter priority 0: there, a
+    redirected packet has the old remote address that its socket sees.
 
-    criu's lock matches those addresses there (criu/netfilter.c). Without these rules it would miss, and a
-    dumped socket would go on acknowledging data that is not in its image.
+    During a dump, criu drops a connection's packets at that priority, by the socket's addresses
+    (criu/netfilter.c). Without these rules it would miss them, and a dumped socket would go on acknowledging
+    data that is not in its image.
 
     :param ip: `ip` or `ip6`.
+    :param dialled: the old addresses that are redirected.
     """
     ours = f"meta l4proto tcp ct status dnat ct original {ip} daddr {{ {', '.join(dialled)} }} ct direction"
     return {
@@ -59,8 +66,8 @@ def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
 
 
 def port_rule(ip: str, port: Redirect) -> str:
-    """Return the rule that redirects new connections to one port, but none that conntrack picks up
-    midstream.
+    """Return the nft rule that redirects new connections for one port from a job's old address to its new
+    one. For TCP it matches only a SYN, so a connection that conntrack first sees midstream is left alone.
     """
     match = "tcp flags & (syn | ack) == syn tcp" if port.kind == "tcp" else "udp"
     old, new = ipaddress.ip_address(port.address), ipaddress.ip_address(port.to)

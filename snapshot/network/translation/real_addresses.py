@@ -1,5 +1,5 @@
-"""Finds the real remote addresses of a tree's connections, which NAT and earlier migrations and restores may
-hide.
+"""Finds the addresses to which the packets of a tree's connections really go. After a migration or restore, a
+socket may still see its peer's old address, which nftables rules translate.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ def conntrack_ends(flow: Flow) -> conntrack.Endpoints:
 
 
 def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
-    """Return a socket's connection as it appears outside this node's NAT. With `incoming`, translate from
-    outside to the socket's view.
+    """Given a connection's addresses and ports as its socket sees them, return them as they are on the wire,
+    after this node's NAT. With `incoming`, translate the other way.
 
-    :raises UntraceableConnectionError: conntrack can't be queried for it.
+    :raises UntraceableConnectionError: conntrack can't be queried for the connection.
     """
     try:
         if incoming:
@@ -59,17 +59,23 @@ def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
 
 
 class AddressResolver:
-    """Finds the real remote addresses for the connections of the tree that a process belongs to."""
+    """Finds the addresses to which the packets of a tree's connections really go, while its sockets may still
+    see a peer's address from before a migration or restore. `pid` is any process of the tree.
+    """
 
     def __init__(self, pid: int) -> None:
         record = route_records.of_process(pid)
         self.translates = not record.empty
-        """Whether the tree has a translation table from an earlier migration."""
+        """Whether an earlier migration has left nftables rules that translate addresses in this tree's
+        packets.
+        """
         self._flows = dict(record.flows)
         self._aliases = {alias[:3]: alias.to for alias in record.aliases}
 
     def remote(self, flow: Flow) -> str:
-        """Return the address to which a socket's packets really go."""
+        """Return the address to which a socket's packets really go, after the nftables rules that redirect a
+        migrated or restored peer's old address.
+        """
         if flow in self._flows:
             return self._flows[flow]
         beyond = across_nat(flow)
@@ -79,8 +85,8 @@ class AddressResolver:
 
 
 def flow_of(summary: Mapping[str, Any]) -> Flow:
-    """Parse a TCP or UDP socket's description, in the form of a tree's metadata, into its protocol and
-    endpoints. Without a peer, its remote port is 0.
+    """Parse a TCP or UDP socket's entry in a tree's metadata (`kind`, and `local` and `remote` as
+    ADDRESS:PORT) into its protocol, addresses and ports. Without a peer, the remote port is 0.
     """
     local, _, local_port = summary["local"].rpartition(":")
     remote, _, remote_port = summary["remote"].rpartition(":")
@@ -88,8 +94,9 @@ def flow_of(summary: Mapping[str, Any]) -> Flow:
 
 
 def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
-    """Describe a running tree's TCP and UDP sockets in the form of its metadata, each with the remote address
-    to which its packets really go after translation.
+    """Return copies of the descriptions of a running tree's sockets, in which `remote` is the address to
+    which the packets really go. The socket itself may still see the address that its peer had before a
+    migration or restore.
     """
     resolver, found = AddressResolver(root_pid), [dict(summary) for summary in sockets]
     for summary in found:
@@ -106,10 +113,12 @@ def original_images(folder: Path) -> Path:
 
 
 def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
-    """Rewrite the remote addresses in a tree's fresh images to those to which the packets really go after
-    translation. Call it once for each dump.
+    """In the images that criu has just dumped, replace each socket's remote address by the one to which its
+    packets really go. They differ if nftables redirects the old address of a migrated or restored peer. Call
+    it once for each dump.
 
-    :returns: its TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes them.
+    :returns: the tree's TCP and UDP sockets, as :func:`cw_snapshot.snapshot.metadata.describe.sockets` writes
+        them.
     :raises UntraceableConnectionError: nothing changed.
     """
     resolver, found, changed = AddressResolver(root_pid), [], False

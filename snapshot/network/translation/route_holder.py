@@ -23,8 +23,11 @@ than cw-routes may be kept waiting by another client.
 
 
 class RouteHolder:
-    """Controls cw-routes, the process that owns one tree's address translation table so that `nft flush
-    ruleset` skips it. The caller has locked the tree's folder. Methods raise OSError and NftError.
+    """Controls cw-routes, the process that owns one tree's nftables table for address translation. `nft flush
+    ruleset` skips a table that a process owns.
+
+    The caller must hold the flock on `folder`, where the tree's translations are recorded. Methods raise
+    OSError and NftError.
     """
 
     def __init__(self, folder: Path) -> None:

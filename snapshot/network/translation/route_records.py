@@ -1,7 +1,9 @@
-"""Stores what each tree on this node has in its address translation tables (docs/internals/routes.md).
+"""Stores in files what each tree on this node has in its nftables tables for address translation
+(docs/internals/routes.md).
 
-A socket's local address is always real. Its remote address is the one that the socket sees; after the peer
-has migrated, the real one in the packets differs. Addresses are text, IPv4 ones never inside IPv6.
+A socket's local address is never translated. Its remote address is recorded as the socket sees it: after the
+peer has migrated, that is the old address, while the packets on the wire have the new ("real") one. Addresses
+are text, and an IPv4 address is never written in its IPv4-mapped IPv6 form.
 """
 
 from __future__ import annotations
@@ -36,8 +38,8 @@ class Flow(NamedTuple):
 
 
 class Redirect(NamedTuple):
-    """A port that has migrated: the job still uses the old `address` for it, and its packets are sent to the
-    address `to`.
+    """One TCP or UDP port of a tree that has moved to another node: the job's processes still send to `port`
+    at the old `address`, and nftables sends those packets to the address `to`.
     """
 
     kind: str
@@ -48,25 +50,34 @@ class Redirect(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RouteRecord:
-    """Everything from which a tree's address translation tables are generated."""
+    """The connections and ports of one tree whose addresses must be translated because of migrations. The
+    tree's nftables tables are generated from this record alone.
+    """
 
     flows: tuple[tuple[Flow, str], ...] = ()
-    """The translated connections: each as its socket sees it, and its real remote address."""
+    """The tree's connections whose remote address nftables translates. Each is a pair: the connection as its
+    socket sees it, and the address to which its packets really go.
+    """
     aliases: tuple[Redirect, ...] = ()
-    """The UDP ports that have migrated. Their old and new addresses are translated in both directions,
-    without connection tracking.
+    """The job's UDP ports that have moved to another node, each with its old and new address. Datagrams to
+    the old address go to the new one, and those from the new one seem to come from the old; this does not use
+    conntrack.
     """
     redirects: tuple[Redirect, ...] = ()
-    """The ports to which new connections are redirected, by destination NAT."""
+    """The job's ports that have moved to another node, each with its old and new address. Destination NAT
+    sends new connections for the old address to the new one.
+    """
     retired: tuple[str, ...] = ()
     """Old addresses of the job to which new connections are no longer redirected. Connections that were
     redirected earlier may still be open.
     """
     here: tuple[str, ...] = ()
-    """This node's addresses."""
+    """The IP addresses of the node that the tree runs on. Routing drops an incoming packet from one of them,
+    so a source address is translated to one of them only after routing.
+    """
     fenced: tuple[tuple[Flow, str, str], ...] = ()
-    """The connections whose packets are dropped during an undecided migration: each as its socket sees it,
-    with its real remote address before and after.
+    """The tree's connections whose incoming packets are dropped while their peer is migrating. Each is a
+    triple: the connection as its socket sees it, and the peer's address before and after the migration.
     """
 
     @property
@@ -95,7 +106,9 @@ class RouteChanges(TypedDict):
     """
 
     moves: dict[str, str]
-    """The target node's address for each address of a node that a tree leaves."""
+    """Maps each IP address of a node that a migrating tree leaves to the corresponding address of its target
+    node.
+    """
     here: list[str]
     """The addresses of the tree's node after the migration."""
     connections: list[list[Any]]
@@ -103,12 +116,15 @@ class RouteChanges(TypedDict):
     addresses and ports (a `Flow`).
     """
     own: list[list[Any]]
-    """Of a migrating tree: its connections, with their new addresses."""
+    """If the tree that these changes are for is itself migrating: its connections with the addresses that
+    they have on the target node, each as a list of protocol, addresses and ports (a `Flow`).
+    """
     outside: NotRequired[list[list[int]]]
     """The local and remote port of each connection that leads out of the job, and is to be reset."""
     aliases: list[list[Any]]
-    """All migrated UDP ports of the job after this migration, each with its old and new address. `redirects`
-    has the same for the ports to which new connections are redirected.
+    """All UDP ports of the job that will have moved to another node after this migration, each as a list of
+    protocol, old address, port and new address. The field `redirects` lists in that form the moved ports to
+    which NAT redirects new connections.
     """
     redirects: list[list[Any]]
     retired: list[str]
@@ -116,8 +132,9 @@ class RouteChanges(TypedDict):
     be redirected.
     """
     former: dict[str, str] | None
-    """For a job that was restored earlier: where each address that it had before that restore leads after
-    this migration. None leaves that redirection as it is.
+    """For a job that was restored on other nodes earlier: maps each address that it had before that restore
+    to the address to which nftables must redirect it after this migration. None leaves the present
+    redirection as it is.
     """
 
 

@@ -1,9 +1,12 @@
 """Generates the nftables rules that translate a tree's addresses after a migration
 (docs/internals/routes.md). No I/O.
 
-At priority 0, where criu's lock and ours are, every packet has the addresses that its socket sees. Several
-tables may know a connection, and one connection's real address may be another's old one. So the first table
-that translates a packet marks it, and the mark is cleared one priority later.
+At netfilter priority 0, where criu and we drop a paused job's packets, every packet has the addresses that
+its socket sees.
+
+A packet must be translated only once, although several tables may list its connection, and one connection's
+new address may be another's old one. So the first table that translates a packet marks it, the others skip
+marked packets, and the mark is cleared one priority later.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ _CHAINS = {
     "dial": ("nat hook output priority -110", ""),
     **{name: (hook, "") for name, hook in old_addresses.VIEW_CHAINS.items()},
 }
-"""The hook and first rule of each chain."""
+"""For each chain of a tree's nftables table for address translation, by name: its type, hook and priority,
+and the rule that it begins with ("" if none).
+"""
 
 _Key = tuple[str | int, ...]
 """The key of an nft set or map: addresses and ports, alternating."""
@@ -59,8 +64,8 @@ def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
 
 
 def probe_rules(name: str) -> str:
-    """Return nft commands that change nothing, but load the kernel modules that a table needs, or fail
-    without them.
+    """Return nft commands that create a sample address translation table and delete it again. They load the
+    kernel modules that a real table needs, or fail if those are missing.
     """
     old, new = "192.0.2.1", "192.0.2.2"  # RFC 5737
     record = RouteRecord(((Flow("tcp", old, 1, old, 1), new),), redirects=(Redirect("tcp", old, 1, new),))
@@ -68,7 +73,9 @@ def probe_rules(name: str) -> str:
 
 
 class _FamilyRules:
-    """Builds the nft sets for one IP version, and adds that version's rules to `chains`."""
+    """Builds the IPv4 or the IPv6 part of a tree's nftables table for address translation: it collects the
+    declarations of sets and maps in `sets`, and appends the rules to `chains`, by chain name.
+    """
 
     def __init__(self, version: int, record: RouteRecord, chains: dict[str, list[str]]) -> None:
         self._version, self._record, self._chains = version, record, chains
@@ -96,7 +103,9 @@ class _FamilyRules:
         return f"{self._ip} daddr . {kind} dport . {self._ip} saddr . {kind} sport"
 
     def _declare(self, name: str, elements: Mapping[_Key, str]) -> str:
-        """Declare a map, or a set if the values are empty. Returns the reference to it."""
+        """Declare an nft map with these elements, or an nft set if their values are empty. Returns the
+        `@name` by which rules refer to it.
+        """
         address = f"ipv{self._version}_addr"
         key, value = next(iter(elements.items()))
         form = " . ".join([address, "inet_service"] * (len(key) // 2)) + (value and f" : {address}")

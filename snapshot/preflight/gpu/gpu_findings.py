@@ -46,7 +46,9 @@ _NON_CUDA_FIX = (
     "with `spawn` or `forkserver`"
 )
 _COPY_BYTES_PER_SECOND = 1e9
-"""The slowest rate that users report for copying GPU memory to the host."""
+"""The rate of copying GPU memory to the host that we assume when we predict a pause: the slowest that users
+of NVIDIA's cuda-checkpoint report.
+"""
 _BYTES_PER_TABLE_BYTE = 512
 """The bytes of memory that one byte of page table maps: a 4 KiB page has an entry of 8 bytes, in the process
 and again in its shadow.
@@ -172,8 +174,9 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
 
 
 def _contexts(one: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
-    """Return on how many GPUs a process works. Its open files only give an upper bound: CUDA opens idle GPUs
-    too.
+    """Return the number of GPUs that a process uses, at least 1. If the driver does not list each GPU's
+    processes, count the GPU devices that the process has open; that is an upper bound, since CUDA opens idle
+    GPUs too.
     """
     if any(gpu.pids for gpu in gpus):
         return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
@@ -187,8 +190,8 @@ def _environment(pid: int) -> dict[str, str]:
 
 
 def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
-    """Warn if the pause may exceed one of torch's timeouts. torch kills a process whose watchdog makes no
-    progress, and no thread does in a pause.
+    """Warn if the pause may exceed torch's timeout for an NCCL call, or for its NCCL watchdog thread. The
+    pause stops that thread too, and torch kills a process whose watchdog has made no progress for too long.
     """
     value = environment.get(_HEARTBEAT, "")
     limit = int(value) if value.isdigit() else _HEARTBEAT_SECONDS
@@ -212,8 +215,8 @@ def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
 
 
 def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
-    """Return whether an MPS server may have the job as a client. A server has memory on its clients' GPUs, so
-    a job that is alone on its GPUs is no client.
+    """Return whether the job may be a client of this server of NVIDIA's Multi-Process Service (MPS). A server
+    has memory on its clients' GPUs, so a job that is alone on its GPUs is no client.
     """
     doubtful = [gpu for gpu in gpus if gpu.pids is None or (gpu.pids and gpu.shared)]
     return bool(doubtful) and any(
@@ -224,11 +227,12 @@ def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
 def mps_server(
     clients: Sequence[int], processes: Path = procfs.PROC, serves: Callable[[int], bool] = bool
 ) -> int | None:
-    """Return the pid of an MPS server, or of the daemon that starts one; else None. We can't see which
-    processes are its clients.
+    """Return the pid of a server of NVIDIA's Multi-Process Service (MPS), or of the daemon that starts one;
+    else None. We can't see which processes are its clients.
 
-    :param clients: pids of the job. Anybody can take the name, so only root and the job's users count.
-    :param serves: whether the server with this pid may have the job among its clients.
+    :param clients: pids of the job. A server is recognized by its process name, which anybody can choose, so
+        only processes of root and of the job's users count.
+    :param serves: tells whether the server with a given pid may have the job among its clients.
     """
 
     def user(process: Path) -> bytes | None:
@@ -246,8 +250,9 @@ def mps_server(
 
 
 def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
-    """Check whether the job's GPU memory fits into host memory. The driver copies all of it into the
-    processes at once; their shadows share that copy, and free it as it is stored.
+    """Return a finding on whether a copy of the job's GPU memory fits into the host memory that its cgroups
+    have left. In a take, the driver copies all GPU memory into the job's processes at once. Their shadows
+    share that copy, and free it as it is stored.
     """
     needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
     left = min(group.headroom - reserve(group) for group in groups)

@@ -19,9 +19,9 @@ from cw_snapshot.snapshot.preflight.job import socket_findings
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
 _CONNECTIONS = "too-many-connections"
 _STAYING_THREADS = ("NCCL BootstrapR", "NCCL IbAsync")
-"""NCCL's threads that may outlive the communicators: the root of a new unique id (NCCL's bootstrap.cc), and
-the thread that waits for a device's events (transport/net_ib), which our verbs library keeps away from the
-device.
+"""The names of NCCL's threads that may still run after all communicators are destroyed, without preventing a
+take. One waits for ranks to join a new communicator (NCCL's bootstrap.cc). The other waits for an RDMA
+device's events (transport/net_ib); our stand-in for libibverbs keeps it away from the real device.
 """
 _BYPASS_FIX = (
     "a library may call NCCL without going through libcwnccl.so; docs/guides/gpu.md says how to start vLLM"
@@ -67,9 +67,10 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
 
 
 def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Finding]:
-    """Yield warnings about NCCL's bootstrap NIC.
+    """Yield a warning if the NIC over which NCCL sets up its communicators does not connect all nodes, and
+    one if it could not be tested on some.
 
-    :param avoided: the network paths that are down.
+    :param avoided: descriptions of the network paths that are down, so that another NIC is used.
     :param unchecked: the nodes whose agents are too old to test their paths.
     """
     if avoided:
@@ -81,7 +82,10 @@ def check_nics(avoided: Sequence[str], unchecked: Sequence[str]) -> Iterator[Fin
 
 
 def after_teardown(tree: Tree) -> list[Finding]:
-    """Return a refusal for each file, thread or connection that should have gone with the communicators."""
+    """Check a tree after its NCCL communicators were destroyed for a take. Return a refusal for each NCCL
+    thread, shared memory file or RDMA device that is still in use, and if too many TCP connections remain for
+    criu.
+    """
     facts = forks.wait_for_forked_children(tree)
     found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
     for one in facts:

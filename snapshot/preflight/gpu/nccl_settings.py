@@ -1,4 +1,6 @@
-"""Findings about settings with which NCCL's communicators would not come back as they were."""
+"""Checks for NCCL environment variables with which the communicators that a take destroys and recreates would
+work differently afterwards.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network.nccl.control import NcclStatus, settings_of
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)
-"""The NCCL releases that unload the net plugin with their last communicator, and afterwards look for it only
-under the default name (plugin/net.cc). Tuners and profilers are looked up anew by their variables.
+"""The NCCL versions, numbered as by ncclGetVersion, in which a job can lose its net plugin in a take. They
+unload the plugin when the last communicator is destroyed, and afterwards look only for libnccl-net.so
+(plugin/net.cc). Tuner and profiler plugins are not affected: NCCL reads their variables again.
 """
 _UNLOADS_BY_DEFAULT = 22800
 _USUAL_PLUGIN = "libnccl-net.so"
@@ -74,9 +77,10 @@ def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
 def _lost_plugin(
     status: NcclStatus, settings: Mapping[str, str], releases: dict[tuple[str, int], int]
 ) -> str:
-    """Return the path of the net plugin that a process would lose with its last communicator, or "".
+    """Return the path of a process's NCCL net plugin if NCCL would unload it when a take destroys the
+    communicators, and not find it again; else "".
 
-    :param releases: caches the release of each NCCL library that was read, by device and inode.
+    :param releases: caches the version of each NCCL library that was read, by device and inode.
     """
     count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
     if _POSITIVE.match(count):
@@ -100,7 +104,9 @@ def _lost_plugin(
 
 
 def _plugin_names(variable: str) -> list[str]:
-    """Return the file names of the plugins in NCCL_NET_PLUGIN that NCCL would not find again."""
+    """Return the file names of the plugins in a value of NCCL_NET_PLUGIN, except the default libnccl-net.so.
+    Some NCCL versions don't find the others again after a take has destroyed the communicators.
+    """
     named = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
     return [PurePosixPath(name).name for name in named]
 
@@ -111,8 +117,9 @@ def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
 
 
 def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Mapping[str, str]) -> str:
-    """Return a loaded net plugin that lacks the default name, or "". The job or nccl.conf must have named it
-    after the process started.
+    """Return the path of an NCCL net plugin that a process has loaded although its initial environment names
+    none, and that NCCL would not find as libnccl-net.so; else "". The job's code or nccl.conf must have
+    selected it after the process started.
     """
     others = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
     for path in files:
@@ -134,7 +141,9 @@ def _release_of(pid: int, mapping: procfs.Mapping) -> int:
 
 
 def release_in(library: BinaryIO) -> int:
-    """Find the release in an NCCL library, numbered as by ncclGetVersion; 0 if the file does not say."""
+    """Search an NCCL library file for its version, and return it numbered as by ncclGetVersion; 0 if the file
+    does not say.
+    """
     tail = b""
     for _ in range(_MAX_BLOCKS):
         if not (block := library.read(_BLOCK)):

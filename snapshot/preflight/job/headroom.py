@@ -28,11 +28,13 @@ _MIB = 1 << 20
 
 _PROCESS_IMAGE_BYTES = 256 << 10
 _THREAD_IMAGE_BYTES = 16 << 10
-"""The size of one thread's core-TID.img, with the extended registers."""
+"""The estimated size of criu's image of one thread (core-TID.img), which includes its vector registers."""
 _ENTRY_IMAGE_BYTES = 256
 """The size of one mapping or descriptor in criu's images."""
 _QUEUE_BYTES = 64 << 10
-"""What a pipe or a socket may hold (pipe(7): the default capacity)."""
+"""The bytes of queued data that we assume for each pipe or socket when we estimate the size of criu's images:
+a pipe's default capacity (pipe(7)).
+"""
 _IMAGE_BASE_BYTES = 8 << 20
 """The size of the work files that every take writes: the record of how the shadows were made, the table of
 the memory mappings' flags, and criu's log.
@@ -56,13 +58,17 @@ class TakeOverhead:
 
     processes: int
     rewritable: int
-    """Private memory: what the shadows cost when the job rewrites it all."""
+    """The bytes of the job's private memory. The shadows cost that much extra memory if the job overwrites
+    all of it while they live.
+    """
     clone: int
-    """The bytes that forking the shadows charges at once to the job's memory cgroup: page tables, and pinned
-    memory, which a fork copies (mm/memory.c, copy_present_page).
+    """The bytes that forking the shadows charges at once to the job's memory cgroup: page tables, and pages
+    pinned for DMA, which a fork copies (mm/memory.c, copy_present_page).
     """
     images: int
-    """The space needed on the work folder's tmpfs, for shared memory, deleted files and the skeleton."""
+    """The bytes that criu's images need on the tmpfs to which a take writes them, including the job's shared
+    memory and its open but deleted files.
+    """
 
 
 def overhead(facts: TreeSize) -> TakeOverhead:
@@ -81,8 +87,8 @@ def overhead(facts: TreeSize) -> TakeOverhead:
 
 
 def clone_bytes(tree: Tree) -> int:
-    """Return the memory that forking the shadows costs at once: page tables and pinned memory. It is quicker
-    than :func:`overhead`.
+    """Return the bytes of memory that forking a tree's shadows costs at once: page tables, and copies of the
+    pages pinned for DMA. Unlike :func:`overhead`, it reads only /proc/PID/status, so it is quick.
     """
     total = 0
     for member in tree.living:
@@ -92,8 +98,9 @@ def clone_bytes(tree: Tree) -> int:
 
 
 def require_room_for_copies(pids: Iterable[int]) -> None:
-    """Raise :class:`NoRoomToCopyError` when we can't hold a copy of the private memory of some stopped
-    processes: the kernel might kill one of them for it."""
+    """Raise :class:`NoRoomToCopyError` if a copy of these stopped processes' private memory would not fit
+    into the memory that our own process has left. Making the copy could then get one of them OOM-killed.
+    """
     needed = sum(procfs.status_bytes(procfs.status(pid), "RssAnon", "VmSwap") for pid in pids)
     available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
     if needed > available:

@@ -1,5 +1,5 @@
-"""Preflight checks of what criu can't capture around a job: namespaces, root folders, frozen cgroups, and
-parents that watch it.
+"""Preflight checks for surroundings of a job that prevent a take: processes in other namespaces or in a
+chroot, frozen cgroups, and a parent process that would react when the job is stopped.
 """
 
 from __future__ import annotations
@@ -103,8 +103,9 @@ def _check_freezers(tree: Tree) -> Iterator[Finding]:
 
 
 def _check_seccomp(tree: Tree) -> Iterator[Finding]:
-    """Report a seccomp filter on cw-snapshot itself, which keeps it from suspending the job's filters. criu
-    needs to only if a task has one, as those of `run` do; making shadows always needs to.
+    """Yield a finding if cw-snapshot itself runs under a seccomp filter, since it then can't suspend seccomp
+    in the job's tasks. It is a refusal if a task has a filter, as those started by `cw-snapshot run` do,
+    because criu must suspend that. Otherwise it is a warning that no shadows can be made.
     """
 
     def filtered(member: TreeProcess) -> bool:

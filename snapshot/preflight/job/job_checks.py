@@ -46,8 +46,8 @@ GPU_CODE = "gpu"
 _EXIT_TIMEOUT = timedelta(seconds=3)
 _POLL = timedelta(milliseconds=10)
 _MEMORY_DIVISOR = 4
-"""Limits the size of a job's file that is in memory, which a take has to copy: it may use at most the
-available memory divided by this.
+"""A take is refused if the job has a file on a tmpfs open for writing that is larger than the node's
+available memory divided by this number, because the take has to copy that file.
 """
 
 
@@ -77,9 +77,9 @@ def check_job(
 ) -> list[Finding]:
     """Run every preflight check on a tree, and return the findings, the worst first.
 
-    :param job: the job's size, as used for predictions.
-    :param goes_on: the job will run while its shadows live (not with `--stop`).
-    :param container: the one that the job runs in, if we are outside.
+    :param job: the tree's measured sizes, such as its memory and number of processes.
+    :param goes_on: the job keeps running while its shadows are read; false with `take --stop`.
+    :param container: the container that the job runs in, if this process is outside of it.
     """
     findings = [*_check_root(tree), *_check_main_threads(tree)]
     if findings:

@@ -21,8 +21,8 @@ from cw_snapshot.snapshot.network.netns import network_of
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Yield a refusal for each file of /sys that a process holds and that has been removed, so that no node
-    has it.
+    """Yield a refusal for each file of /sys that a process holds although its cgroup or device has been
+    removed: no restore could open it again.
     """
     with suppress(OSError, procfs.ProcessGoneError):
         paths = {f"fd {d.fd}": d.target for d in one.descriptors}

@@ -17,8 +17,9 @@ _FOREGROUND = "wait for it to exit, or start it in the foreground"
 
 
 def findings(tree: Tree) -> Iterator[Finding]:
-    """Yield findings about orphans that have left the tree, or whose session criu can't rebuild. Call it
-    before the pause.
+    """Yield findings about the job's processes whose parent has exited: those that were reparented out of the
+    tree and so would be missing from the snapshot, and those that criu can't restore into their session. Call
+    it before the pause.
     """
     yield from escaped_processes(tree)
     stats = {}
@@ -37,9 +38,10 @@ def findings(tree: Tree) -> Iterator[Finding]:
 
 
 def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat], root: ProcessStat) -> bool:
-    """Return whether criu can restore a process into its session. A process inherits its session from its
-    parent or from an ancestor that leads it. For the root's children and the orphans, criu adds a leader
-    (criu/pstree.c, prepare_pstree_ids).
+    """Return whether criu can restore a process into its session (setsid(2)). A process can only start a
+    session or inherit it by fork, so normally its parent must be in that session, or an ancestor lead it.
+    Only for children of the tree's root, and for processes whose parent has exited, does criu create a
+    temporary session leader (criu/pstree.c, prepare_pstree_ids).
     """
     session, parent = process.session, tree.get(process.ppid)
     if session == process.pid or parent is None or parent.pid == root.pid or parent.session == session:
@@ -50,9 +52,11 @@ def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat]
 
 
 def escaped_processes(tree: Tree) -> Iterator[Finding]:
-    """Yield a finding for each orphan that has left a tree which does not run under an init that we know.
-    Such orphans can only be recognized if they are still in a session or process group that the tree's root
-    leads.
+    """Yield a finding for each process of the job that was reparented out of the tree when its parent exited,
+    and so is not in the snapshot.
+
+    That can happen unless cw-init or another init that we know collects such processes. In general we
+    recognize them only if they are still in a session or process group that the tree's root leads.
     """
     if tree.reaper or tree.root.ns_pid == 1:
         return
@@ -74,8 +78,9 @@ def escaped_processes(tree: Tree) -> Iterator[Finding]:
 
 
 def after_dump(tree: Tree, folder: Path) -> list[Finding]:
-    """Return the warnings about processes whose parent has exited that only the dump reveals, not preflight.
-    `folder` has criu's images.
+    """Return warnings, after criu's dump, about processes whose parent has exited: those that are missing
+    from the snapshot because they have left the tree, and those that criu could not restore into their
+    session. `folder` has criu's images.
     """
     found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
     if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):

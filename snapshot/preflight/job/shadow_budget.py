@@ -1,10 +1,10 @@
-"""Computes how much memory the shadows may still hold when the job resumes, where exceeding a limit would
-harm the job.
+"""Decides how much of a job's memory must be stored during the pause, in cgroups where the shadows could
+otherwise harm the running job.
 
-With memory.oom.group the kernel kills the job together with a shadow, and we can't be sure to kill the
-shadows before a job that writes reaches the limit. In cgroup v2, shadows also count in pids.max, where the
-job's next fork would fail. So such a job stays stopped while its pages are stored, until what is left fits
-whatever it then rewrites.
+With memory.oom.group, the kernel kills the whole job if its writes make the shadows exceed the memory limit,
+and we can't be sure to kill the shadows first. Such a job stays stopped while its pages are stored, until the
+remaining ones would fit even if it overwrote them all. In cgroup v2, shadows also count in pids.max. If that
+could make the job's next fork fail, the job stays stopped until all pages are stored.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class MemoryDemand:
     """The memory that a take needs in one memory cgroup, in bytes."""
 
     rewritable: int
-    """The job's private memory, without the copy of its GPU memory."""
+    """The bytes of the job's private memory, which the shadows cost if the job overwrites all of it. The host
+    copy of GPU memory that a take makes is not included.
+    """
     coming: int
     """The bytes that the take will still add to the cgroup's present usage: the shadows' kernel memory, and
     the host's copy of GPU memory.
@@ -48,8 +50,9 @@ class MemoryDemand:
 
 
 def room(group: MemoryGroup, ours: int) -> int:
-    """Return the bytes that shadows may cost in a memory cgroup. Two margins are kept below its limit: one in
-    which we would kill the shadows to protect the job, and one for a job that grows meanwhile.
+    """Return the bytes that shadows may cost in a memory cgroup: what is free below its limit, less
+    cw-snapshot's own buffers (`ours`) and two safety margins. One is the margin at which we kill the shadows
+    to protect the job; the other is for a job that grows meanwhile.
     """
     return group.headroom - ours - 2 * reserve(group)
 
@@ -73,27 +76,28 @@ def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
 
 
 def tasks_to_add(group: PidsGroup, processes: int) -> int:
-    """Return by how much pids.max is too low to fork the shadows, or to keep them beside the job's peak
-    number of tasks.
+    """Return by how much a cgroup's pids.max must rise so that the shadows of this many processes can be
+    forked, and can exist beside the most tasks that the job has ever had. It is 0 if the limit is high
+    enough, or shadows don't stay in that cgroup.
     """
     needed = max(group.tasks + headroom.CLONES * processes, group.peak + processes)
     return max(0, needed - group.limit) if group.keeps_shadows else 0
 
 
 def _task_limits(pids: Sequence[int]) -> list[PidsGroup]:
-    """Return the pids cgroups of these processes. The peak is ignored above a job's own group and its pod's:
-    there it includes other jobs, and never falls.
+    """Return the task limit and task counts of each pids cgroup that contains these processes. The peak count
+    is set to 0 for cgroups above the job's own and its pod's: there it includes other jobs, and never falls.
     """
     shared = set(map(str, cgroups.folders(pids[:1], "pids")[2:]))
     return [replace(group, peak=0) if group.place in shared else group for group in cgroups.pids_of(pids)]
 
 
 class ShadowBudget:
-    """Decides for one take of one tree when the job may resume within its cgroup limits. Create it while the
-    job runs.
+    """Decides, in one take of one tree, how many pages must be stored before the job may resume, so that the
+    shadows can't make it exceed its cgroup limits. Create it before the pause.
 
     :param facts: the tree's measured sizes, including its GPU memory.
-    :param buffers: the most bytes that storing uses in this process.
+    :param buffers: the most bytes of memory that this process uses for buffers while it stores pages.
     """
 
     def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
@@ -125,14 +129,17 @@ class ShadowBudget:
 
     @property
     def read_in_pause_bytes(self) -> int:
-        """The predicted number of bytes that must be stored before the job may resume."""
+        """The predicted bytes of the job's memory that must be stored during the pause, because its cgroup
+        limits leave no room to keep them in shadows while it runs.
+        """
         everything = self._facts.private_bytes + self._facts.gpu_bytes
         most = max((excess(group, self._demand(group)) for group in self._groups), default=0)
         return everything if self._crowded else min(most, everything)
 
     def findings(self, *, goes_on: bool) -> Iterator[Finding]:
-        """Yield findings about limits that lengthen the pause, or that endanger even a job that stays
-        stopped.
+        """Yield a warning for each cgroup limit on memory or tasks that lengthens the pause because the
+        shadows don't fit. Yield a refusal if the take itself could exceed a memory limit and get the job
+        killed.
         """
         for group in self._groups:
             needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._facts.processes
@@ -183,8 +190,8 @@ class ShadowBudget:
     # -- in the pause -------------------------------------------------------------------
 
     def fits_whole(self, stopped: Tree) -> bool:
-        """Return whether the job may resume although no page has been stored. Call it once the
-        shadows exist.
+        """Return whether the job's cgroup limits leave room for the complete shadows, so that it may resume
+        before any page is stored. Call it in the pause, once the shadows exist.
         """
         if not self._groups:
             return not self._crowded
@@ -197,8 +204,9 @@ class ShadowBudget:
         return self.fits(self._facts.private_bytes + max(0, grown))
 
     def fits(self, held: int) -> bool:
-        """Return whether the job may resume while shadows hold this many bytes. The copy of GPU memory is
-        charged already, and the job frees it before it computes again.
+        """Return whether the job may resume, without risk of exceeding its cgroup limits, while the shadows
+        still hold `held` bytes that are not stored yet. The host copy of GPU memory is not counted: the
+        cgroup's usage includes it already, and the job frees it before it computes again.
         """
         rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
         return not self._crowded and all(held - self._gpu_copy <= left for left in rooms)

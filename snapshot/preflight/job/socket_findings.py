@@ -17,8 +17,8 @@ from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_ou
 from cw_snapshot.snapshot.unix import findings as unix
 
 _OTHER_DESCRIPTORS = 384
-"""How many descriptors criu needs besides one for every connected TCP socket of the job: up to 252 while it
-fetches them (criu/parasite-syscall.c), and its own.
+"""How many descriptors criu needs besides one for every connected TCP socket of the job: its own files, and a
+batch of up to 252 that it copies from a process of the job at a time (criu/parasite-syscall.c).
 """
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
 _SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)

@@ -1,6 +1,7 @@
-"""Checks whether a restore can give a job its container's AppArmor profile or SELinux context.
+"""Checks whether a restore can give a job its container's security label: the AppArmor profile or SELinux
+context.
 
-A label is never left out: the job would come back with the agent's, which confines nothing.
+We never restore a job without that label, because it would then run with the agent's, which confines nothing.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ _DRIVERS: dict[type[GpuBackend], Path] = {
     CudaBackend: Path("/proc/driver/nvidia"),
     AmdBackend: Path("/dev/kfd"),
 }
-"""Paths that exist if a vendor's driver is present."""
+"""For each GPU vendor's backend class, a path that exists if that vendor's kernel driver is loaded."""
 
 CAPABILITIES = {
     "chown": (0, "files of a restored job get the wrong owner"),
@@ -57,11 +57,15 @@ CAPABILITIES = {
     "mknod": (27, "deleted device nodes can't be restored"),
     "checkpoint_restore": (40, "pids can't be chosen at restore"),
 }
-"""Each capability's number (linux/capability.h), and what fails without it."""
+"""The Linux capabilities that cw-snapshot uses, by name. Each has its bit number (linux/capability.h), and a
+text for `doctor` that says what fails without it.
+"""
 
 _ESSENTIAL = {"sys_ptrace", "sys_admin", "net_admin", "sys_time", "sys_chroot"}
 _ALL_UIDS = ["0", "0", "4294967295"]
-"""The uid_map of the host (user_namespaces(7))."""
+"""The words of /proc/self/uid_map in the host's user namespace, where every uid maps to itself
+(user_namespaces(7)).
+"""
 _FROM_THE_NODE = "run cw-snapshot on the node, which can take an unprivileged container's job"
 
 
@@ -132,7 +136,9 @@ def check_native() -> Finding:
 
 
 def check_platform() -> Iterable[Finding]:
-    """Warn about the limits of docs/reference/platforms.md that apply to this machine."""
+    """Warn if this machine has a known limitation (docs/reference/platforms.md): a kernel too old to dump
+    restartable sequences, an untested page size, or Arm's SME registers, which criu loses.
+    """
     kernel = f"kernel {platform.release()}"
     if rseq.kernel_too_old():
         what = "jobs that use restartable sequences, as glibc 2.35 and newer do by default, can't be taken"
@@ -311,7 +317,9 @@ def check_gpus() -> Iterable[Finding]:
 
 
 def all_checks() -> list[Finding]:
-    """Run every check of this machine, in reading order. For an ordinary user, skip those that need root."""
+    """Run every check of this machine, and return the findings in the order that `doctor` prints them. For a
+    user other than root, skip the checks that need root.
+    """
     need_root = (check_capabilities, check_seccomp, check_pagemap_scan, check_nftables, check_forced_writes)
     checks: list[Callable[[], Finding | Iterable[Finding]]] = [
         check_root,

@@ -1,5 +1,5 @@
-"""Checks at a job's start for what will refuse its takes or restores, or slow it down. Start at
-`start_checks.py`.
+"""Checks at a job's start for anything that would get its takes or restores refused, or slow it down. Start
+at `start_checks.py`.
 
-Wherever a take has a check, these modules call it, so that the two can't disagree.
+Where a take checks the same thing, these modules call the take's check, so that the two can't disagree.
 """

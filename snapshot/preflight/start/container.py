@@ -1,5 +1,5 @@
-"""Checks, when a job starts in a container, whether it gets anything there that a take or restore would
-refuse.
+"""Checks, when a job starts in a container, whether a take or restore would refuse what the job inherits
+there: capabilities, security label and open descriptors.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _NO_PMI = (
     f"`srun --mpi=none`. Otherwise {_CLOSE}"
 )
 _FIXES = {row.refusal.code: _CLOSE for row in table.TABLE if row.refusal} | {"unix-outside": _NO_PMI}
-"""The advice for descriptors that a job inherits in its container and that a take would refuse, by finding
-code. A take's own advice assumes that the job opened them itself.
+"""By finding code, the advice to show when a job inherits a descriptor in its container that would get a take
+refused. It replaces the take's usual advice, which assumes that the job opened the descriptor itself.
 """
 
 

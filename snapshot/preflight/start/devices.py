@@ -1,9 +1,10 @@
-"""Checks that the way a job is started suits its devices: it warns about GPUs without `--gpu`, and RDMA
-devices with it.
+"""Checks that the way a job is started suits its devices. It warns if the job has GPUs but no `--gpu`, and if
+`--gpu` may make NCCL use TCP although RDMA devices are there.
 
-Whether NCCL gets InfiniBand is decided at its first communicator (nccl_ckpt_c/verbs/choice.c), by the NCCL
-that the job has loaded by then. So a start can only tell whether TCP is possible. NCCL_NET rules it out: NCCL
-then fails rather than use another transport (its plugin/net.cc).
+Whether NCCL may use InfiniBand is decided when it creates its first communicator
+(nccl_ckpt_c/verbs/choice.c), from the NCCL version that the job has loaded by then. So at the start we can
+only tell whether a fallback to TCP is possible. Setting NCCL_NET rules it out: NCCL then fails rather than
+use another transport (its plugin/net.cc).
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 _IB_DISABLE = "NCCL_IB_DISABLE"
 _OUR_VALUES = (NEEDED[_IB_DISABLE], "00")
-"""The values of NCCL_IB_DISABLE that we set, not the user. The second is inherited from a job that has
-InfiniBand on.
+"""The values of NCCL_IB_DISABLE that come from cw-snapshot, not from the user: the one that `--gpu` sets, and
+"00", which a process inherits from a job in which our library has turned InfiniBand on.
 """
 _OUR_PLUGIN = "cwsnap"
 _KEEP_RDMA = (
@@ -52,7 +53,9 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _gpus(start: StartFacts) -> str:
-    """Return evidence that GPUs are assigned to this job, or "". It is not enough that the node has some."""
+    """Return a text for a warning that shows that GPUs are assigned to this job: its CUDA_VISIBLE_DEVICES, or
+    a GPU device file in its container. Otherwise return "", even if the node has GPUs.
+    """
     visible = start.environment.get("CUDA_VISIBLE_DEVICES")
     if visible is not None:
         return "" if visible in _NO_GPUS else f"CUDA_VISIBLE_DEVICES={visible}"
@@ -86,8 +89,8 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
 
 
 def _rdma_device(start: StartFacts) -> str:
-    """Return an RDMA device that the job can use, or "". A container's /sys shows the node's devices too, so
-    there the device files count.
+    """Return the path of an RDMA device that the job can use, or "". For a container, look in
+    /dev/infiniband, because its /sys also shows the node's devices that it can't use.
     """
     sysfs = (os.environ if start.ordinary_user else start.environment).get("SYSFS_PATH")  # as libibverbs
     if start.container and not sysfs:

@@ -13,15 +13,23 @@ class StartFacts:
     """What is known of a tree that this node is about to start or restore."""
 
     environment: Mapping[str, str]
-    """The tree's environment, with what `--gpu` adds. Its user chooses every value."""
+    """The tree's environment variables, including those that `--gpu` adds. The job's user chooses every
+    value, so none can be trusted.
+    """
     gpu: bool
     """Whether the job is, or was, started with `--gpu`."""
     restored: bool = False
     container: Container | None = None
     """The container that the tree runs in, if we are outside of it."""
     placeholder: int = 0
-    """In a container, the pid of the process whose rights and descriptors the tree gets."""
+    """If the tree starts in a container: the pid of the process that waits there for it, such as cw-standby.
+    The tree gets that process's credentials and descriptors.
+    """
     trusted: bool = False
-    """The container's owner may become root on this node."""
+    """Whether the container's owner is trusted like root on this node, so that the check of the container's
+    privileges is skipped.
+    """
     ordinary_user: bool = False
-    """Whether we act for a user other than root. We must then not open paths that `environment` names."""
+    """Whether the start was requested by a user other than root. We run as root, so we must then not open
+    paths that the job's environment variables name.
+    """

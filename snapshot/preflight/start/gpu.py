@@ -36,8 +36,9 @@ def findings(start: StartFacts) -> Iterator[Finding]:
 
 
 def _check_gpus(start: StartFacts) -> Iterator[Finding]:
-    """Yield a refusal if a starting job will use MIG or MPS, with which NVIDIA's driver can't checkpoint it.
-    It uses no GPU yet, so they count only if it can't avoid them, or its environment selects them.
+    """Yield a refusal if a starting job will use a partitioned GPU (MIG) or the Multi-Process Service (MPS),
+    with which NVIDIA's driver can't checkpoint it. The job uses no GPU yet, so we refuse only if all its GPUs
+    are partitioned, or its environment selects MIG or MPS.
     """
     pid, environment = start.placeholder or os.getpid(), start.environment
     try:

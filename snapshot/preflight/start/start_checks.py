@@ -1,5 +1,5 @@
-"""Runs all checks at a job's start. A plain start on a node imports nothing large, because `run` must be
-quick.
+"""Runs all checks at a job's start. Those for containers and GPUs are imported only when needed, because
+`cw-snapshot run` must start quickly.
 """
 
 from __future__ import annotations
