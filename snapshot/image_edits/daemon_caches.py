@@ -30,11 +30,14 @@ _OF_NSCD = re.compile(
     r"(/var/(cache|db|lib)|(/var)?/run)/nscd/(passwd|group|hosts|services|netgroup|db\w{6})"
 )
 _STALE_NSCD = struct.pack("=8xi28xi", 0x7FFFFFFF, 1)
-"""The header that makes glibc treat a restored nscd cache as outdated (database_pers_head in
-nscd/nscd-client.h). It shows no running daemon and a timestamp of 0, so the next look-up asks for a new
-mapping (nscd/nscd_helper.c, __nscd_get_map_ref). A look-up that is under way starts over, since the field
-gc_cycle has changed; until then it divides by the field `module`, which must not be 0. SSSD's caches need no
-header: zeros are no valid header or record (src/sss_client/nss_mc_common.c).
+"""The header that we give to the stand-in for an nscd cache file in a snapshot, so that the restored job's
+glibc treats the cache as outdated (database_pers_head in nscd/nscd-client.h).
+
+It shows no running daemon and a timestamp of 0, so the next name look-up asks nscd for a new cache
+(nscd/nscd_helper.c, __nscd_get_map_ref). Its field `gc_cycle` differs from the real cache's, so a look-up
+that was under way at the take starts over. Its field `module` is 1, because that look-up may first divide by
+it. SSSD's caches need no header: its clients reject zeros as a header or record
+(src/sss_client/nss_mc_common.c).
 """
 
 _RECORD_FILE = "daemon-caches"
@@ -91,7 +94,8 @@ def external(folder: Path) -> list[str]:
 def _links(pid: int) -> Iterator[tuple[str, Path]]:
     """Yield the path and the /proc/PID/map_files link of each SSSD or nscd cache file that a process maps.
 
-    SSSD's clients open and map through one mount, so the mappings also identify their descriptors.
+    Open descriptors of these files need no separate search: an SSSD client maps the file that it has opened,
+    so both have the same mount id and inode, by which criu identifies a file.
     """
     for m in procfs.mappings(pid):
         if not m.private and is_cache(m.name):
@@ -99,7 +103,9 @@ def _links(pid: int) -> Iterator[tuple[str, Path]]:
 
 
 def _identify(link: Path) -> tuple[str, os.stat_result]:
-    """Return criu's name for an external file (criu/files-reg.c, dump_one_reg_file), and the file's stat."""
+    """Return the name `file[MOUNT_ID:INODE]` by which criu can be told to leave the file behind `link` out of
+    a dump (criu/files-reg.c, dump_one_reg_file), and the file's stat.
+    """
     fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
     try:
         seen = os.fstat(fd)

@@ -30,8 +30,9 @@ _OF_OLDER_SNAPSHOTS: tuple[Callable[[Path], object], ...] = (timer_images.patch_
 
 
 def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Before the pause, look up what criu, or our corrections of its images, will need to know about the tree
-    during it.
+    """Look up the facts, such as the paths of files that the tree watches with inotify, that criu or our
+    corrections of its images will need in the pause, and save them in the images' `folder`. Call it while the
+    job still runs, to keep the pause short.
     """
     linked_files.prepare(folder, members)
     watches.prepare(folder, members)
@@ -59,10 +60,11 @@ def after_pause(folder: Path) -> list[Finding]:
 
 
 def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
-    """Make the images fit this machine, after the job's files are in place. `folder` must be removed once
-    the job runs.
+    """Adapt criu's images in `folder` to this machine before a restore, for example by giving
+    pseudo-terminals numbers that are free here. Call it after the job's files are in place. The caller must
+    remove `folder` once the job runs.
 
-    :returns: notes for the user.
+    :returns: notes for the user about what was changed.
     """
     before_export(folder)
     orphans.prepare_restore(folder)

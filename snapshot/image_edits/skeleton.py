@@ -54,7 +54,9 @@ class StrayTasksError(CwError):
 
 
 def check_no_stray_tasks(imaged: Collection[int], restored: Collection[int]) -> None:
-    """Raise :class:`StrayTasksError` if a pid of the images is not in the restored tree."""
+    """Raise :class:`StrayTasksError` if a process of criu's images (a pid in `imaged`) is not among the pids
+    found in the restored tree. criu has then restored it outside the tree.
+    """
     if strays := sorted(set(imaged) - set(restored)):
         raise StrayTasksError(evidence=[f"pid {pid}" for pid in strays])
 
@@ -89,8 +91,9 @@ def remove_images(folder: Path) -> None:
 
 
 def layouts(folder: Path) -> dict[int, ProcessLayout]:
-    """Return the mappings of each process that has memory, and the ranges that a restore must not
-    overwrite.
+    """Read criu's images in `folder`, and return by pid each process's memory mappings and the address ranges
+    that a restore must not overwrite (its threads' rseq areas). Processes without memory, such as zombies,
+    are left out.
     """
     return {
         task.ns_pid: (
@@ -114,10 +117,11 @@ def used_pids(folder: Path) -> set[int]:
 
 
 def pid_floor(used: Collection[int], pid_max: int) -> int:
-    """Return a pid after which the restoring criu and its temporary processes can take pids that no restored
-    task needs.
+    """Return the pid from which the restored job's pid namespace should go on allocating, so that criu and
+    its temporary processes get no pid that a restored task needs.
 
-    It is the highest used pid or, if that is too near to `pid_max`, the start of the widest gap.
+    It is the highest of the job's pids `used`. If that is too near to `pid_max`, it is the start of the
+    widest gap between them.
     """
     highest = max(used)
     if highest + _PID_ROOM < pid_max:
@@ -138,9 +142,9 @@ def distant_pid(used: Collection[int], pid_max: int) -> int:
 
 
 def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-    """Return the job's stdio pipes whose other end was outside the tree, as a map from `pipe:[N]` to 0, 1 or
-    2. The images of the output pipes among them get O_APPEND, so that a restore can put the job's log in
-    their place.
+    """Prepare criu's images so that a restore can put the job's log file in place of stdout and stderr pipes
+    whose other end was outside the tree: these pipes get O_APPEND. Returns all stdio pipes with an end
+    outside the tree, stdin's too, as a map from `pipe:[N]` to the descriptor 0, 1 or 2.
     """
     pipes = outside_pipes(folder, stdio)
     if outputs := {pipe for pipe, fd in pipes.items() if fd}:
@@ -149,8 +153,10 @@ def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
 
 
 def clear_death_signal(folder: Path) -> None:
-    """Drop PR_SET_PDEATHSIG of the root: the launcher that it was tied to is not restored, and cw-init's exit
-    kills the whole tree anyway."""
+    """Remove the parent-death signal (PR_SET_PDEATHSIG) of the tree's root process from criu's images. The
+    parent that it referred to is not restored, and the exit of the new parent, cw-init, kills the whole tree
+    anyway.
+    """
     root = images.tasks(folder)[0]
     path = folder / f"core-{root.ns_pid}.img"
     (core,) = images.load(path, "core", "core_entry")
@@ -184,18 +190,20 @@ _TASK_ALIVE, _TASK_STOPPED = 1, 3
 
 
 def mark_stopped(folder: Path) -> None:
-    """Edit criu's images so that every process is restored stopped, and all can be started together. One may
-    have been dumped as running, if a stray SIGCONT came between our stop and criu's freeze; all were still
-    captured at one instant.
+    """Edit criu's images so that every process is restored stopped, and we can resume them all together.
+
+    A process is recorded as running if a stray SIGCONT reached it between our SIGSTOP and criu's freeze. The
+    snapshot is still consistent then, because criu froze all processes before it dumped any.
     """
     for task in images.tasks(folder):
         _change_state(folder, task.ns_pid, _TASK_ALIVE, _TASK_STOPPED)
 
 
 def mark_running(folder: Path, stopped: Collection[int]) -> None:
-    """Make every task restore running, for restores that send no SIGCONT.
+    """Edit criu's images so that the processes, which the take dumped while they were stopped, run as soon as
+    they are restored. This is for restores after which nobody sends them SIGCONT.
 
-    :param stopped: pids of those that were stopped before the take and stay stopped.
+    :param stopped: pids of the processes that were already stopped before the take; they stay stopped.
     """
     for task in images.tasks(folder):
         if task.ns_pid not in stopped:
@@ -211,9 +219,11 @@ def _change_state(folder: Path, pid: int, before: int, after: int) -> None:
 
 
 def add_missing_pagemap_entries(folder: Path) -> None:
-    """Add an empty entry for each process that criu wrote no pages for. On restore, criu reads the first
-    entry without checking that it exists (criu/mem.c, premap_priv_vmas). Such a process has unmapped the
-    kernel's [vdso]."""
+    """Add an entry of length 0 to each pagemap image (criu's list of the pages that it dumped of a process)
+    that is empty. On restore, criu reads the first entry without checking that it exists (criu/mem.c,
+    premap_priv_vmas). The list is empty only if the process has unmapped its [vdso], whose pages criu
+    otherwise dumps.
+    """
     for task in images.tasks(folder):
         path = folder / f"pagemap-{task.ns_pid}.img"
         if path.exists() and images.is_only_head(path):
@@ -237,10 +247,11 @@ def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
 
 
 def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-    """Return the job's stdio pipes whose other end was outside the tree, as a map from link text to 0, 1 or
-    2.
+    """Return the job's stdio pipes whose other end was outside the tree, as a map from `pipe:[N]` to the
+    descriptor 0, 1 or 2.
 
-    :param stdio: link text of fds 0, 1 and 2 of the root at the take.
+    :param stdio: the link texts in /proc/PID/fd of descriptors 0, 1 and 2 of the tree's root process at the
+        take, by descriptor number.
     """
     ends: dict[int, set[int]] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):

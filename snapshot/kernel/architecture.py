@@ -35,7 +35,9 @@ def call_number(name: str) -> int:
 
 
 def sve_bits() -> int:
-    """Return the length of a new process's SVE vectors; 0 without SVE (Documentation/arch/arm64/sve.rst)."""
+    """Return the length in bits of the Arm SVE vector registers that a new process gets on this machine; 0
+    without SVE (Documentation/arch/arm64/sve.rst).
+    """
     try:
         return 8 * int(Path("/proc/sys/abi/sve_default_vector_length").read_text())
     except FileNotFoundError:

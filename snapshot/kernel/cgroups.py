@@ -28,10 +28,12 @@ _MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class MemoryGroup:
-    """A control group with a memory limit, or the machine."""
+    """A reading of the memory limit and usage of one cgroup, or of the whole machine."""
 
     place: str
-    """The cgroup's folder, or "the machine"."""
+    """The path of the cgroup's folder; the text "the machine" if these figures are for the whole machine's
+    memory.
+    """
     limit: int
     """The memory limit in bytes: memory.max, or memory.high where that is lower (above it the kernel slows
     the job down).
@@ -41,7 +43,9 @@ class MemoryGroup:
     """Bytes of `usage` that are page cache of files: the kernel reclaims them before it kills."""
     oom_kills: int
     kills_all: bool
-    """memory.oom.group: when memory runs out here, all processes of the job's group are killed."""
+    """True if running out of memory in this cgroup kills all of the job's processes and not just one, because
+    memory.oom.group is set here or in a cgroup of the job below it.
+    """
 
     @property
     def headroom(self) -> int:
@@ -67,8 +71,8 @@ class PidsGroup:
     refused: int = 0
     """How many forks in the cgroup have failed at a pids.max limit."""
     keeps_shadows: bool = False
-    """True with cgroup version 2, where shadows can't leave the group and count against its limit; see
-    :func:`leave_pids_groups`.
+    """True if a take's shadows count against this cgroup's pids.max. That is so with cgroup version 2, where
+    we can't move them out without also moving them out of the job's memory cgroup.
     """
 
     def __str__(self) -> str:
@@ -81,7 +85,9 @@ class Hierarchy:
 
     version: int
     controllers: frozenset[str]
-    """The controllers of a version 1 hierarchy. Version 2 lists them in each folder."""
+    """The names of the controllers, such as `memory`, that are attached to this cgroup version 1 hierarchy.
+    Empty for version 2, which lists them in each cgroup's folder.
+    """
     root: str
     """The path of the cgroup that appears at the mount point: "/", or a container's own cgroup."""
     mount: Path
@@ -121,10 +127,10 @@ def node_cgroup_view() -> Iterator[list[Hierarchy]]:
 
 
 def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str) -> list[Path]:
-    """Return the folders of a process's group and its ancestors, innermost first; empty if they can't be seen
-    from here.
+    """Return the folders of a process's cgroup for `controller` and of that cgroup's ancestors, innermost
+    first; empty if none of the `mounted` hierarchies shows them.
 
-    :param membership: a text like /proc/PID/cgroup.
+    :param membership: the text of the process's /proc/PID/cgroup.
     """
     paths: dict[str, str] = {}
     for line in membership.splitlines():
@@ -147,8 +153,8 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
 
 
 def folders(pids: Iterable[int], controller: str) -> list[Path]:
-    """Return the groups of some processes and their ancestors, each one once, the innermost first. Processes
-    that have exited are left out.
+    """Return the folders of the cgroups that these processes are in for `controller`, and of all ancestors of
+    those cgroups: each once, the innermost first. Processes that have exited are left out.
     """
     found: set[Path] = set()
     with node_cgroup_view() as mounted:
@@ -179,7 +185,9 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
 
 
 def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
-    """Return the groups among these folders (innermost first) that have a limit, plus the machine."""
+    """Read the memory limit and usage of each cgroup in these folders (given innermost first) that has a
+    limit. The last item returned is for the whole machine.
+    """
     found = []
     kills_all = False
     for folder in places:
@@ -206,7 +214,9 @@ def memory_of(pids: Iterable[int]) -> list[MemoryGroup]:
 
 
 def swap_left(places: Iterable[Path]) -> int:
-    """Return how many bytes the innermost of these groups may still swap out."""
+    """Return how many more bytes a process can swap out, given the folders of its cgroup and that cgroup's
+    ancestors: the least that any of their swap limits, or the machine's free swap, allows.
+    """
     left = procfs.meminfo()["SwapFree"]
     for folder in places:
         with suppress(OSError):

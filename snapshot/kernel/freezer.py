@@ -18,8 +18,9 @@ _SWITCHES = (
     ("freezer", "freezer.self_freezing", "freezer.state", "THAWED"),
     ("", "cgroup.freeze", "cgroup.freeze", "0"),
 )
-"""For each cgroup version: the controller, the file that reads 1 in a group that was asked to freeze, and the
-file and word that thaw it. A machine may have both versions.
+"""How to detect and thaw a frozen cgroup, with one row for each cgroup version: the controller's name, the
+file that reads 1 in a cgroup that was asked to freeze, the file that thaws it, and the text to write there. A
+machine may have both versions.
 """
 
 

@@ -14,7 +14,9 @@ from cw_snapshot.snapshot.kernel import procfs
 
 @dataclass(frozen=True, slots=True)
 class DescriptorHolder:
-    """One descriptor of one process."""
+    """A process that has some file or socket open: its pid and name, the descriptor's number, and that
+    descriptor's link text in /proc.
+    """
 
     pid: int
     comm: str
@@ -26,8 +28,8 @@ class DescriptorHolder:
 
 
 def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
-    """Yield the descriptors whose link text is `wanted`. No file system is accessed, because one of them may
-    hang.
+    """Yield the descriptors, among those of all processes on this node, whose link text in /proc/PID/fd
+    satisfies `wanted`. The links are read but not followed, because a file system behind one may hang.
     """
     for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
         with suppress(procfs.ProcessGoneError, PermissionError):
@@ -37,8 +39,9 @@ def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
 
 
 def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
-    """Yield the descriptors of a file. They are matched by the last part of its path, since the rest differs
-    in another mount namespace.
+    """Yield the descriptors, among those of all processes on this node, that refer to this file. Candidates
+    are picked by the file's base name, since its folder's path differs in another mount namespace, and then
+    confirmed by device and inode.
     """
     end = path[path.rindex("/") :]
     for holder in find(lambda target: target.endswith(end)):

@@ -37,7 +37,9 @@ class InjectedCall:
     tid: int
     name: str
     arguments: tuple[int | bytes, ...]
-    """The call's arguments. Exactly one is `bytes`, at most 128 long, and is passed by address."""
+    """The system call's arguments. All are integers but one, which is `bytes`, at most 128 long: the call
+    receives a pointer to a copy of those bytes.
+    """
 
 
 def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:

@@ -23,10 +23,12 @@ class Mount:
     """
     point: str
     flags: tuple[str, ...]
-    """The options of this mount."""
+    """The per-mount options, such as `ro` or `nosuid`, as opposed to those of the mounted file system."""
     kind: str
     options: tuple[str, ...]
-    """The options of its file system."""
+    """The options of the mounted file system (mountinfo's "super options"), which all mounts of it have in
+    common.
+    """
 
     @property
     def read_only(self) -> bool:
@@ -50,9 +52,10 @@ def _text(field: bytes) -> str:
 
 @lru_cache(maxsize=4)  # a node's table is long, and the pause reads again what preflight has read
 def parse_mounts(table: bytes) -> tuple[Mount, ...]:
-    """Parse a mountinfo file. Of two mounts on one point, the later hides the earlier.
+    """Parse the content of /proc/PID/mountinfo, and return the mounts in its order. Of two mounts on one
+    mount point, the later hides the earlier.
 
-    Only spaces and newlines separate: paths may hold any other byte.
+    The text is split only at spaces and newlines, because paths may hold any other byte unescaped.
     """
     found = []
     for line in filter(None, table.split(b"\n")):

@@ -17,23 +17,25 @@ CONTAINER_INITS = frozenset(
     | {"cw-standby", "cw-reaper"}
     | {"bwrap", "appinit", "sinit"}  # of sandboxes with a pid namespace
 )
-"""The init programs that start exactly one command, so that all their other children are that command's
-orphans.
+"""The names, as in /proc/PID/comm, of init programs such as tini that start exactly one command. Any other
+child of such an init must be an orphaned descendant of that command, and so belongs to the job.
 """
 
 
 def looks_like_shadow(pid: int) -> bool:
-    """Return whether a process has a shadow's name and no descriptors. That is no proof, so a take reads only
-    the shadows that our plugin in criu has reported to it.
+    """Return whether a process seems to be a shadow: it is named cw-shadow and has no open descriptors. Any
+    process could imitate that, so a take reads memory only from the shadows that our plugin in criu has
+    reported.
 
-    :raises ProcessGoneError: it has exited.
+    :raises ProcessGoneError: the process has exited.
     """
     return procfs.read_stat(pid).comm == SHADOW_COMM and not procfs.descriptors(pid)
 
 
 def adopting_parent(root: int) -> int:
-    """Return the parent of the job's root process `root`, if it is what adopts the job's orphans: the init of
-    the job's own pid namespace, or our cw-reaper; else 0.
+    """Return the pid of the parent of the job's root process `root`, if that parent adopts the job's orphaned
+    processes; else 0. It does if it is pid 1 of the job's own pid namespace, or our subreaper program,
+    cw-reaper.
     """
     with suppress(ProcessGoneError, PermissionError):
         parent = procfs.read_stat(root).ppid

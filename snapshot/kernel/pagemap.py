@@ -65,10 +65,12 @@ Runs = list[tuple[int, int]]
 def _ioctl(
     fd: int, start: int, end: int, vector: npt.NDArray[np.uint64], excluded: int, wanted: int
 ) -> tuple[int, int]:
-    """Call PAGEMAP_SCAN once. Return the number of regions and where the walk ended.
+    """Call the PAGEMAP_SCAN ioctl once. Return the number of address ranges that it wrote to `vector`, and
+    the address from which to continue the scan.
 
-    The kernel collects 512 regions at a time, and after the last of several such rounds reports the end of
-    the one before (fs/proc/task_mmu.c, do_pagemap_scan: walk_end stays set), so we rely on the regions.
+    The kernel's own `walk_end` can be too low: it collects 512 ranges at a time, and after the last of
+    several such rounds still reports where the round before ended (fs/proc/task_mmu.c, do_pagemap_scan). So
+    we use the end of the last range if that is higher.
     """
     arg = bytearray(
         _ARG.pack(
@@ -120,14 +122,17 @@ def supported_categories() -> int:
 
 
 def scan_finds_guards() -> bool:
-    """Return whether criu can find guard regions: it knows no other way (criu/mem.c, collect_madv_guards)."""
+    """Return whether this kernel's PAGEMAP_SCAN ioctl reports guard regions (MADV_GUARD_INSTALL). If not,
+    criu can't find them, since it knows no other way (criu/mem.c, collect_madv_guards).
+    """
     return bool(supported_categories() & _IS_GUARD)
 
 
 @cache
 def _zero_frame() -> int:
-    """Return the frame of the zero page, which backs anonymous memory that was read but never written; 0
-    without CAP_SYS_ADMIN. (The huge zero page has the file bit.)
+    """Return the frame number of the kernel's zero page, which backs anonymous memory that was read but never
+    written; 0 without CAP_SYS_ADMIN. The huge zero page needs no such lookup, because /proc/PID/pagemap marks
+    it as a file's page.
     """
     untouched = mmap.mmap(-1, PAGE_SIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     _ = untouched[0]
@@ -178,9 +183,11 @@ def addresses_of(runs: Runs) -> npt.NDArray[np.uint64]:
 
 
 class Pagemap:
-    """The pagemap of one process.
+    """Reads /proc/PID/pagemap of one process, to learn which of its pages are present, private or shared, and
+    in which physical frames.
 
-    :param use_scan: False reads the pagemap file as on kernels before 6.7.
+    :param use_scan: if False, read the file's entries instead of using the PAGEMAP_SCAN ioctl, as on kernels
+        before 6.7.
     """
 
     def __init__(self, pid: int, *, use_scan: bool = True) -> None:
@@ -202,8 +209,9 @@ class Pagemap:
         self.close()
 
     def private_pages(self, start: int, end: int) -> Runs:
-        """Return the runs of pages that a private mapping does not share with its file. Untouched zero pages
-        and guard regions are left out.
+        """Return the (start, bytes) ranges of the pages between two addresses that have content of their own,
+        in memory or in swap: anonymous pages, and written pages of private file mappings. Pages that were
+        never written, and guard regions, are left out.
         """
         if not self._categories:
             return self._from_file(start, end, _is_private)
@@ -251,8 +259,9 @@ class Pagemap:
         return frames
 
     def shared_frames(self, addresses: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-        """Return the frame numbers at ascending addresses; 0 unless the page is present and mapped elsewhere
-        too. Nearby pages are read in one call.
+        """Return the physical frame number of the page at each of these ascending addresses, if that page is
+        present and mapped more than once, as after a fork; else 0. The entries of nearby pages are read in
+        one system call.
         """
         pages = addresses.view(np.int64) // PAGE_SIZE
         found = np.empty(len(pages), np.uint64)

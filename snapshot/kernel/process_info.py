@@ -29,7 +29,9 @@ class ProcessInfo:
 
     @property
     def files(self) -> list[str]:
-        """Paths of all that is open or mapped."""
+        """The names of everything that the process has open or mapped, as /proc shows them: paths, and texts
+        such as `socket:[1]`.
+        """
         return [d.target for d in self.descriptors] + [m.name for m in self.mappings]
 
 

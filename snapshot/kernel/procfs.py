@@ -48,7 +48,7 @@ def _gone_as(pid: int) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class ProcessStat:
-    """The fields of /proc/PID/stat that matter here."""
+    """The fields of /proc/PID/stat that cw-snapshot uses."""
 
     pid: int
     comm: str
@@ -158,7 +158,8 @@ def is_running(pid: int, starttime: int) -> bool:
 
 
 def has_ended(pid: int) -> bool:
-    """Return whether a process has exited. It has not if only its main thread has.
+    """Return whether all threads of a process have exited. A process whose main thread is a zombie while
+    other threads run has not ended.
 
     :raises ProcessGoneError: it has exited and was reaped.
     """
@@ -237,15 +238,15 @@ def vm_flags(pid: int) -> dict[tuple[int, int], str]:
 
 
 def private_bytes(pid: int) -> int:
-    """Return the memory that no other process shares with this one; 0 if it has exited. The kernel walks its
-    page tables.
+    """Return the bytes of a process's resident memory that no other process shares; 0 if it has exited. This
+    is slow for a large process, because the kernel walks its page tables.
     """
     return _rolled_up(pid, "Private_")
 
 
 def anonymous_huge_bytes(pid: int) -> int:
-    """Return a process's private memory on huge pages; 0 if it has exited. The kernel walks its
-    page tables.
+    """Return the bytes of a process's anonymous memory that are on transparent huge pages; 0 if it has
+    exited. This is slow for a large process, because the kernel walks its page tables.
     """
     return _rolled_up(pid, "AnonHugePages")
 
@@ -307,7 +308,9 @@ def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
 
 
 def mount_points(pid: int) -> dict[int, list[str]]:
-    """Return where a process sees each file system, by device number."""
+    """Return the mount points that a process sees, as a map from each file system's device number to the
+    paths where it is mounted.
+    """
     with _gone_as(pid):
         mounts = parse_mounts(_read(f"/proc/{pid}/mountinfo"))
     found: dict[int, list[str]] = {}

@@ -33,8 +33,8 @@ _CAUSES = {
 """
 
 _MIN_ORPHAN_SCANS = 16
-"""How many scans for newly orphaned processes an attempt to stop a tree may make, even if its deadline has
-passed. A job that creates none needs two.
+"""While stopping a tree, we scan for newly orphaned processes until no more appear. This many scans are
+allowed even after the deadline for stopping has passed. A job that creates no orphans needs two.
 """
 
 
@@ -63,9 +63,9 @@ class TreeProcess:
     """One process of a tree."""
 
     pid: int
-    """The pid in our namespace."""
+    """The process's pid as we see it, in the pid namespace that cw-snapshot runs in."""
     ns_pid: int
-    """The pid in its own namespace, as in CRIU's images."""
+    """The process's pid as it sees it, in its own pid namespace. criu's images use this one."""
     zombie: bool = False
 
 
@@ -76,13 +76,17 @@ class Tree:
     root: TreeProcess
     members: tuple[TreeProcess, ...]
     stopped_before: frozenset[int] = frozenset()
-    """Pids that somebody else stopped; they stay stopped."""
+    """The pids of the processes that were already stopped when we came to stop the tree, by a user's SIGSTOP
+    for example. Resuming the tree leaves them stopped.
+    """
     reaper: int = 0
     """The pid of the init that started the tree's root process and adopts the job's orphaned processes; 0 if
     there is none.
     """
     orphans: tuple[TreeProcess, ...] = ()
-    """The processes whose parent has exited, and which are now siblings of the root."""
+    """The job's processes whose parent has exited. The init above the tree has adopted them, so they are now
+    siblings of the tree's root process.
+    """
 
     @property
     def living(self) -> tuple[TreeProcess, ...]:
@@ -104,10 +108,10 @@ def _member(pid: int, known: dict[int, int]) -> TreeProcess | None:
 
 
 def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
-    """Return the tree below `root`, with the job's orphans. A running tree may change during and after the
-    call.
+    """Return the tree of the process `root`: it, its descendants, and the job's orphans (processes whose
+    parent has exited). A running tree may change during and after the call.
 
-    :param known_orphans: take these instead of looking for any.
+    :param known_orphans: the pids of the orphans, if the caller knows them; we then do not search for any.
     """
     first = _member(root, {})
     if first is None or first.zombie:
@@ -192,8 +196,9 @@ class _StopAttempt:
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
     def _new_orphans(self, seen: set[int]) -> list[TreeProcess]:
-        """Return the orphans that are not in `seen`. One that exits meanwhile may leave others, so an empty
-        result counts only if two scans agree.
+        """Return the job's orphans (processes whose parent has exited) whose pids are not in `seen`. An
+        orphan that exits during our scan may leave orphans of its own, so we report none only after two scans
+        in a row list the same processes.
         """
         before = None
         while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
@@ -241,12 +246,12 @@ class _StopAttempt:
             time.sleep(_POLL)
 
     def _hide_stop_from(self, parent: int) -> None:
-        """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that its child stopped.
+        """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that we stop its child.
 
-        util-linux's `script` and `su --pty` would stop themselves in turn, after our SIGCONT and forever.
-        While one SIGCHLD is pending the kernel drops further ones (signal(7)), so we first send one that
-        reports no child. That pending signal is saved in the snapshot, and so hides the stop during a restore
-        too.
+        util-linux's `script` and `su --pty` react to a stopped child by stopping themselves. They would do so
+        after our SIGCONT, and stay stopped forever. While one SIGCHLD is pending the kernel drops further
+        ones (signal(7)), so we first send the parent one that reports no child. That pending signal is saved
+        in the snapshot, and so hides the child's stop during a restore too.
         """
         if parent in self._parents:
             return
@@ -270,8 +275,8 @@ def _describe_states(pid: int, *, explain: bool) -> str:
 
 
 def root_folder(pid: int) -> Path:
-    """Return our path to a process's root folder. If it is the same as ours, return ours, which stays valid
-    after the process exits.
+    """Return a path by which we can reach a process's root folder: /proc/PID/root, or `/` if the process has
+    the same root as we do. The latter stays valid after the process exits.
     """
     theirs = procfs.PROC / str(pid) / "root"
     try:
@@ -291,13 +296,15 @@ def stop(
     on_stopped: Callable[[int], None] = lambda _: None,
     on_orphan: Callable[[int], None] = lambda _: None,
 ) -> Tree:
-    """Stop every task of `before`, which is the tree as found earlier.
+    """Stop all processes of a tree with SIGSTOP, parents first, including those forked since the listing
+    `before` was made.
 
-    :param on_stopped: called with each task that somebody else had stopped, as soon as it is found.
-    :param on_orphan: called with each orphan, before it is stopped.
+    :param on_stopped: called with the pid of each process that was stopped already, as soon as it is found.
+    :param on_orphan: called with the pid of each of the job's processes whose parent has exited, before it is
+        stopped.
 
-    Returns the stopped tree. If a task does not stop in time, everything is resumed and
-    :class:`StopTimeoutError` is raised; the caller may retry.
+    Returns the stopped tree. If a thread does not stop within `limit`, the processes that we stopped are
+    resumed and :class:`StopTimeoutError` is raised; the caller may retry.
     """
     stopping = _StopAttempt(before, limit, on_stopped, on_orphan)
     try:
@@ -308,8 +315,9 @@ def stop(
 
 
 def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = frozenset()) -> None:
-    """Send SIGCONT to `members`, children first; pass them parents first. Those that somebody else stopped
-    stay stopped.
+    """Send SIGCONT to a tree's processes in the reverse order of `members`, which must list parents first, so
+    that children resume first. The pids in `stopped_before`, which were stopped before we stopped the tree,
+    are skipped.
     """
     for member in reversed(list(members)):
         if not member.zombie and member.pid not in stopped_before:
@@ -318,7 +326,9 @@ def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = froz
 
 
 def kill(members: Iterable[TreeProcess]) -> None:
-    """SIGKILL every member, parents first so that none restarts a child."""
+    """Send SIGKILL to a tree's processes in the order of `members`, which must list parents first, so that no
+    parent can restart a killed child.
+    """
     for member in members:
         if not member.zombie:
             with suppress(ProcessLookupError):

@@ -23,10 +23,10 @@ from cw_snapshot._system.libc import LIBC
 Buffer = bytes | bytearray | memoryview
 
 Piece = tuple[int, Buffer]
-"""An address, or an offset in a file, and the bytes that go there."""
+"""Data to write, and where: a pair of a memory address or file offset, and the bytes."""
 
 MOST_PARTS = 1024
-"""The most pieces that one system call accepts (IOV_MAX)."""
+"""The most buffers that one vectored system call, such as process_vm_writev(2), accepts (IOV_MAX)."""
 
 
 _writev = LIBC.process_vm_writev
@@ -68,9 +68,9 @@ class ProcessMemory:
             self._fd = -1
 
     def read_into(self, address: int, buffer: memoryview) -> None:
-        """Fill `buffer`.
+        """Fill `buffer` with the other process's memory, starting at `address`.
 
-        :raises OSError: it can't be read; ESRCH when the process has died.
+        :raises OSError: that memory can't be read; ESRCH when the process has died.
         """
         done = 0
         while done < len(buffer):
@@ -80,9 +80,11 @@ class ProcessMemory:
             done += count
 
     def write(self, pieces: Sequence[Piece]) -> None:
-        """Write all pieces: in batches on the fast path, and the rest through /proc/PID/mem.
+        """Write each (address, data) piece into the other process's memory. Many are written at once with
+        process_vm_writev(2); any that it refuses, as in a read-only mapping, go through the slower
+        /proc/PID/mem.
 
-        :raises UnwritableError: one can't be written.
+        :raises UnwritableError: a piece can't be written either way.
         """
         for first in range(0, len(pieces), MOST_PARTS):
             self._write(pieces[first : first + MOST_PARTS])

@@ -29,9 +29,9 @@ _WAITS = (0.0, 0.002, 0.008, 0.03, 0.1)
 do while the kernel migrates them. The kernel thread that does so may have lost its CPU.
 """
 _MOST_MOVING = 4096
-"""The number of pages without a page frame from which we stop reading them again, unless it is falling. So
-many are in swap and not being migrated: the kernel moves a huge page's worth at a time (mm/migrate.c,
-NR_MAX_BATCHED_MIGRATION).
+"""The number of pages without a page frame in /proc/PID/pagemap at which we stop rereading it to find shared
+pages, unless that number is falling. So many pages must be in swap, and not just being moved: the kernel
+moves only a huge page's worth at a time (mm/migrate.c, NR_MAX_BATCHED_MIGRATION).
 """
 
 
@@ -42,24 +42,30 @@ class TaskPages:
     addresses: UInt64Array
     """The pages' addresses, ascending."""
     frames: UInt64Array
-    """The page frame numbers. 0 means unknown, and such a page never counts as shared."""
+    """The physical page frame number of each of a process's pages, in address order. 0 means unknown, and
+    such a page never counts as shared with another process.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ForkFamily:
-    """A group of forked processes and the pages that they share, with one content for each address."""
+    """A group of processes that still share pages after a fork, and those pages. Only one shared page is
+    recorded for each address.
+    """
 
     root: int
     """The pid of the topmost of these processes that share pages after a fork: the one whose parent is not
     among them.
     """
     addresses: UInt64Array
-    """The addresses of the shared pages, ascending."""
+    """The addresses, ascending, of the pages that this group of processes shares after a fork."""
     origins: npt.NDArray[np.int64]
-    """For each shared page, in address order, the pid of the process from which to read it."""
+    """For each page that this group of processes shares after a fork, in address order, the pid of the
+    process from which a take reads it.
+    """
     members: Mapping[int, UInt64Array]
-    """By pid, the addresses at which that process still has the page that the group shares since a fork, and
-    no copy of its own.
+    """Maps the pid of each process in a group that shares pages after a fork to the addresses at which it
+    still has the shared page, and not a copy of its own.
     """
 
     def pieces(self) -> list[tuple[int, int, int]]:
@@ -78,14 +84,15 @@ class ForkFamily:
 
 
 def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]) -> dict[int, TaskPages]:
-    """Return, by pid, the physical page frames of the pages `runs` of stopped processes, to find those that
-    they share. Returns nothing for a single process, which shares nothing.
+    """Return, by pid, the physical page frames of stopped processes' pages, so that the caller can find the
+    pages that they share. Returns nothing for a single process, which shares nothing.
 
-    The kernel moves pages at any time, to compact memory (Documentation/mm/page_migration.rst). A frame
-    counts if two readings agree, with all processes read in between: otherwise a reused frame could pass for
-    a shared one. An address whose frame is unknown in one process is read again in all, so that its frames
-    are of one moment.
+    The kernel moves pages at any time, to compact memory (Documentation/mm/page_migration.rst), so a reused
+    frame could pass for a shared one. We therefore read all processes twice, and trust a frame only if both
+    readings agree. An address whose frame is unknown in one process is read again in all, so that the frames
+    which are compared come from the same moment.
 
+    :param runs: by pid, the (start, bytes) address ranges to look at.
     :param read: returns the frames of some address ranges of a process; 0 for a page that is in swap or being
         moved.
     """

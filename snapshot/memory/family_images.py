@@ -82,8 +82,9 @@ def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
 
 
 def _shares(vma: Any, family: ForkFamily) -> bool:
-    """Return whether a mapping holds pages that this group of forked processes shares, and can be split: it
-    is private, and neither a stack nor hugetlbfs.
+    """Return whether we may split this mapping in criu's images so that criu restores its pages as shared. It
+    must hold pages that `family`, a group of processes, shares after a fork, and be private, and neither a
+    stack nor hugetlbfs.
     """
     kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
     whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
@@ -121,8 +122,9 @@ def pagemap_entry(start: int, size: int, flags: int) -> Any:
 
 
 def run_of(entry: Any) -> tuple[int, int]:
-    """Return the address and bytes of a pagemap entry. criu 4.2 writes the count into a new, wider field, and
-    still reads the old one.
+    """Return the start address and the size in bytes of an entry in a pagemap image, criu's list of a
+    process's pages. Both fields for the page count are read: criu 4.2 writes a new, wider one, and still
+    accepts the old one.
     """
     return entry.vaddr, (entry.nr_pages or getattr(entry, "compat_nr_pages", 0)) * PAGE_SIZE
 

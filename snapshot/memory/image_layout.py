@@ -37,12 +37,12 @@ class FamilyShare:
     pages: str
     """Name of the image file that stores the pages which a group of processes share after a fork."""
     places: Runs
-    """The memory ranges, as (address, bytes), of all pages in the image file of fork-shared pages, in that
-    file's order.
+    """The memory ranges, as (address, bytes), of all pages that a group of processes share after a fork, in
+    the order in which the group's image file stores them.
     """
     own: Runs
-    """The memory ranges, as (address, bytes), in which this process has the pages that its group shares after
-    a fork, and no copies of its own.
+    """The memory ranges, as (address, bytes), in which this process still shares pages with its parent or
+    children after a fork. They are a subset of the pages that are stored for that whole group of processes.
     """
 
 
@@ -57,7 +57,8 @@ def is_needed(name: str) -> bool:
 
 
 def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[DumpedMapping]:
-    """Return the mappings of a process, with identical adjacent ones merged.
+    """Return the memory mappings of a dumped process, from criu's images in `folder`. Adjacent ones with the
+    same permissions and file are merged.
 
     :param files: path of each file, by its id in the images.
     """

@@ -48,7 +48,9 @@ def _read(memory: ProcessMemory, start: int, buffer: memoryview) -> None:
 
 @dataclass(frozen=True, slots=True)
 class SavedRegion:
-    """Content of a mapping that a shadow can't hold, read while the task was stopped."""
+    """A range of a process's memory that was copied during the pause, because a fork, and so the shadow, does
+    not keep it (MADV_DONTFORK, for example).
+    """
 
     start: int
     data: bytes
@@ -81,11 +83,12 @@ def save_regions(pid: int, spans: Spans) -> list[SavedRegion]:
 class ProcessPages:
     """Reads the private pages of one process, for a take to store.
 
-    :param pid: where to read: a shadow, or the stopped process itself.
-    :param spans: the mappings to read from there.
-    :param saved: pages read earlier; they override what `pid` has there.
-    :param still_valid: called after the last read; False means that what was read can't be trusted.
-    :param release: called when the pages are no longer needed.
+    :param pid: the process to read from: a shadow, or the job's stopped process itself.
+    :param spans: the (start, end) of the mappings to read from `pid`.
+    :param saved: pages that were copied during the pause; they override what `pid` has at their addresses.
+    :param still_valid: called after the last read; False means that the shadow died, so what was read can't
+        be trusted.
+    :param release: called when no more pages will be read from `pid`.
     """
 
     def __init__(
@@ -107,7 +110,9 @@ class ProcessPages:
             here = [run for span in spans for run in pagemap.private_pages(*span)]
         self._here = join(here)
         self.was_read: Callable[[int, int], None] | None = None
-        """Called with the start and end of each range that has been read from the process."""
+        """An optional callback that gets the start and end of each address range once it has been read, so
+        that the shadow can free those pages.
+        """
 
     def runs(self) -> Runs:
         return sorted(self._here + [(r.start, len(r.data)) for r in self._saved])
@@ -158,7 +163,9 @@ class ProcessPages:
 
 @dataclass(frozen=True, slots=True)
 class PreservedRange:
-    """Bytes of a restored process that must stay as criu and the kernel made them."""
+    """An address range of a restored process, such as a thread's rseq area, that we must not overwrite with
+    the snapshot's pages, because criu and the kernel have already set its content.
+    """
 
     start: int
     size: int
@@ -168,7 +175,9 @@ ProcessLayout = tuple[list[Vma], list[PreservedRange]]
 
 
 def private_ranges(mappings: Sequence[Vma]) -> Ranges:
-    """Return the address ranges whose pages a snapshot stores."""
+    """Return the address ranges of those of a process's `mappings` whose pages we store as its private
+    memory, apart from the skeleton.
+    """
     return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.is_stored])
 
 
@@ -215,10 +224,10 @@ class ProcessSink:
             yield at, memoryview(data)[at - start :]
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Make a range read as zeros.
+        """Make an address range of the restored process read as zeros.
 
-        A new anonymous mapping is zero already. A private file mapping would show its file's bytes, so there
-        zeros are written.
+        Nothing is written to an anonymous mapping, which is new and so zero already. A private file mapping
+        would show its file's bytes, so there zeros are written.
         """
         end = start + nbytes
         index = max(bisect_right(self._starts, start) - 1, 0)

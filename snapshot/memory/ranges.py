@@ -37,7 +37,7 @@ class Ranges:
 
     @classmethod
     def of(cls, runs: Sequence[tuple[int, int]]) -> Ranges:
-        """Return the union of (start, bytes) runs."""
+        """Return the set of addresses that these (start address, size in bytes) ranges cover."""
         starts, sizes = np.array(runs, np.int64).reshape(-1, 2).T
         return cls.between(starts, starts + sizes)
 
@@ -92,7 +92,9 @@ class Ranges:
         return below
 
     def widened(self, block: int) -> Ranges:
-        """Return the set rounded outwards to multiples of `block`, a power of two."""
+        """Return this set of addresses with each range's start rounded down, and its end rounded up, to a
+        multiple of `block` bytes, a power of two.
+        """
         return Ranges.between(self.starts & -block, self.ends + block - 1 & -block)
 
     def split_at(self, block: int) -> Iterator[tuple[int, int]]:
@@ -105,7 +107,9 @@ class Ranges:
 
 
 class RangeAccumulator:
-    """A set of addresses that is often added to and seldom read."""
+    """Collects address ranges, and merges them into one set only when it is read, which makes frequent
+    additions cheap.
+    """
 
     def __init__(self, first: Ranges | None = None) -> None:
         self._parts = [first or Ranges()]

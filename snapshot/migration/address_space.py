@@ -100,8 +100,8 @@ class PageSet:
     faster than /proc/PID/mem but would make the kernel copy a shared page.
     """
     zeros: list[UInt64Array] | None = None
-    """If not None, pages of zeros are collected here instead of sent, because the target has zeros there
-    already.
+    """If not None, a list that collects the addresses of those pages that turn out to hold only zeros. They
+    are then not sent, because the migration's target has zeros there already.
     """
 
     @property

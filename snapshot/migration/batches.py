@@ -25,9 +25,9 @@ from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 VERSION = 1
 _HEAD = struct.Struct("<BB6xQQ")
-"""The header of each batch of data that a migration sends: format version, kind, and two numbers. For pages
-these are the pid and the count of address ranges; for a control message, its total size and this part's
-offset.
+"""The header of each batch of data that a migration sends: format version, kind, and two numbers. In a batch
+of pages, the numbers are their process's pid and the count of address ranges. A control message, such as the
+skeleton, may span several batches: there they are the message's total size and this batch's offset in it.
 """
 _RUN = struct.Struct("<QQ")
 _LENGTH = struct.Struct("<Q")
@@ -59,8 +59,9 @@ class BatchKind(IntEnum):
     LAST_SHARES = 3
     LAST_SKELETON = 4
     RUNS = 5
-    """The source's last message. It lists the address ranges of all pages that the tree has in the pause, and
-    means that all have been sent.
+    """The last message from a migration's source, which tells the target that all pages have been sent. It
+    lists the address ranges of the pages that each process has in the pause, so that the target can discard
+    pre-copied pages that the job has freed since.
     """
 
 

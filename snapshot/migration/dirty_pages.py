@@ -1,8 +1,8 @@
 """Finding the pages that a migration pre-copies, and those that the job has changed since.
 
-The pre-copy is read from shadows, which then stay. A page in the same frame as the shadow's page at that
-address is that very page, whatever was mapped, moved, executed or forked meanwhile: a write would have copied
-it. Every other page counts as changed.
+The pre-copy is read from shadows, which are kept alive afterwards. If a process and its shadow still have the
+same physical page frame at an address, that page is unchanged, because a write would have copied it. This
+holds even if the job has called mmap, mremap, exec or fork meanwhile. Every other page counts as changed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, 
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage, pack_runs
 
 _SAMPLES = 2048
-"""How many pages of each process :func:`estimate_dirty_bytes` samples."""
+"""How many random pages of each process we read twice to estimate how fast a running job changes
+its memory.
+"""
 
 
 @dataclass(slots=True)
@@ -38,16 +40,18 @@ class CopyRound:
 
     pages: list[PageSet] = field(default_factory=list)
     code: list[PageSet] = field(default_factory=list)
-    """Executable pages, which must be read after the dump: criu briefly patches system calls into the job's
-    code (compel/src/lib/infect.c, compel_execute_syscall).
+    """The pages of executable mappings that a migration has to send. They must be read only after the dump,
+    because criu briefly patches system calls into the job's code (compel/src/lib/infect.c,
+    compel_execute_syscall).
     """
     shares: list[tuple[int, int, UInt64Array]] = field(default_factory=list)
-    """(pid, ancestor, addresses) for pages that a process gets from its ancestor's pre-copy instead of being
-    sent; parents first.
+    """The pages that a migration need not send, because a process shares them after a fork with an ancestor
+    whose pages were pre-copied. Each item is (pid, ancestor's pid, page addresses); parents come before their
+    children.
     """
     runs: dict[int, Runs] = field(default_factory=dict)
-    """By pid, the (start, bytes) ranges of all private pages that the process has, whether or not this round
-    sends them.
+    """By pid, the (start, bytes) ranges of all private pages that each process has in the migration's pause,
+    including the unchanged ones that are not sent again.
     """
 
     @property
@@ -59,17 +63,20 @@ class CopyRound:
 
 
 class PreCopyBaseline:
-    """Compares a tree's pages with the shadows of its pre-copy. Methods raise ShadowDiedError if a shadow
-    that they need is gone.
+    """Finds the pages that a migrating tree has changed since the pre-copy, by comparing its processes with
+    the shadows from which the pre-copy was read. Methods raise ShadowDiedError if a shadow that they need is
+    gone.
 
-    :param shadows: our pid of each process's shadow, by the process's pid in its own namespace.
+    :param shadows: maps each process's pid in the job's pid namespace to its shadow's pid in ours.
     """
 
     def __init__(self, shadows: Mapping[int, int]) -> None:
         self._shadows = shadows
         self._zeros: dict[int, list[UInt64Array]] = defaultdict(list)
         self._pagemaps: dict[int, Pagemap] = {}
-        """The shadows' pagemaps, kept open so that they stay valid even if pids are reused."""
+        """The open /proc/PID/pagemap of each shadow, by the pid of the job's process that it copies. They are
+        kept open so that we never read another process that has reused a dead shadow's pid.
+        """
 
     def close(self) -> None:
         while self._pagemaps:
@@ -132,10 +139,11 @@ class PreCopyBaseline:
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
     def shares_message(self, found: CopyRound, kind: BatchKind) -> ControlMessage:
-        """Return the message that tells the target which pages each process shares with an ancestor after a
-        fork, and so gets from that ancestor's pre-copy.
+        """Return the message that tells a migration's target which pages each process shares with an ancestor
+        after a fork. The target takes those from the ancestor's pre-copied memory.
 
-        Call it once the pre-copy's pages are sent, because pages of zeros, which were not sent, are left out.
+        Call it only after the pre-copy's pages are sent. Sending reveals which pages hold only zeros; those
+        are never sent, so the message must leave them out.
         """
         parts = []
         for ns_pid, ancestor, addresses in found.shares:
@@ -151,9 +159,11 @@ class PreCopyBaseline:
             return self._pagemaps[ns_pid].frames(runs)
 
     def _unchanged(self, ns_pid: int, addresses: UInt64Array, frames: UInt64Array) -> npt.NDArray[np.bool_]:
-        """Return a mask of the pages that are still in the same frames as the shadow's.
+        """Return a mask of a process's pages that are unchanged since the pre-copy: they are still in the
+        same physical page frames as its shadow's.
 
-        The job waits, so frames are read only once. A page that the kernel is just moving counts as changed.
+        To keep the pause short, frames are read only once. A page that the kernel is just moving therefore
+        counts as changed, and is sent again.
         """
         with _needing_shadow(ns_pid):
             theirs = self._pagemaps[ns_pid].shared_frames(addresses)

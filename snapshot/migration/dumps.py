@@ -71,8 +71,8 @@ class PreCopyDump(_MigrationDump):
         )
 
     def keep_shadows(self) -> Mapping[int, int]:
-        """Keep the shadows alive until :meth:`end`. Returns our pid of each process's shadow, by the
-        process's pid in the job's namespace.
+        """Keep the pre-copy's shadows alive until :meth:`end`. Returns a map from each process's pid in the
+        job's pid namespace to its shadow's pid in ours.
         """
         return self._keep_shadows().pids
 
@@ -110,7 +110,8 @@ class FinalDump(_MigrationDump):
         """Dump the stopped tree, block the packets of its connections, and set its threads to restart the
         system calls that the stop interrupted.
 
-        :param on_frozen: called as soon as pages may be read.
+        :param on_frozen: called as soon as criu has frozen the processes, so that the caller can send their
+            pages while the dump goes on.
         """
         assert self._journal is not None and self._guard is not None
         self._on_frozen = on_frozen

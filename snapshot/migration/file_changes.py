@@ -31,12 +31,15 @@ class CreatedPath(NamedTuple):
     path: str
     inode: int
     aside: str = ""
-    """The backup name, in the same folder, of the file that this one replaced; empty if there was none."""
+    """If a migration's target created this file in place of an existing one, the name under which the old
+    file is kept in the same folder, so that an abort can put it back; else empty.
+    """
 
 
 class SocketDivertingCriu(Criu):
-    """A criu with our preloaded library that binds unix sockets in a temporary folder beside their paths,
-    which a migration's source may still be using.
+    """Runs criu on a migration's target with a preloaded library of ours, which makes it bind each of the
+    job's unix sockets in a temporary folder and not at its real path. The source may share the file system,
+    and still be using that path.
     """
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:

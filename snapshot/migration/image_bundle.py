@@ -26,8 +26,8 @@ class ImageBundle:
     images: Mapping[str, Buffer]
     """The content of criu's images, by file name."""
     carried: Mapping[str, FileContents]
-    """The content of those of the job's files that a migration sends to the target with the skeleton, by the
-    name under which each file's metadata refers to it.
+    """The content of the job's files that a migration sends to the target along with the skeleton. Each key
+    is the name that the file's record in the tree's metadata gives for its content, in the field `carried`.
     """
 
     def to_message(self, kind: BatchKind) -> ControlMessage:

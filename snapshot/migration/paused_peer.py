@@ -1,5 +1,6 @@
-"""Pausing a tree that stays on its node while others migrate. If it ran, its TCP connections to them would
-back off.
+"""Pausing a tree that stays on its node while other trees of the job migrate. If it kept running, it would
+send to the paused trees and get no answer, and TCP's growing retransmission timeouts would delay the job
+afterwards.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from cw_snapshot.snapshot.work_folder import WorkFolder
 
 
 class PausedPeer:
-    """Pauses one tree during the migration of others. The parameters are those of a `TreeTake`.
+    """Pauses a tree that stays on its node while other trees of the job migrate. The parameters mean the same
+    as those of `TreeTake`, which takes one tree.
 
-    Call the methods in the order they are defined. :meth:`abort` undoes everything before
-    :meth:`dismiss_guard`.
+    Call the methods in the order they are defined. Until :meth:`dismiss_guard` is called, :meth:`abort`
+    undoes all that was done.
     """
 
     def __init__(
@@ -71,22 +73,25 @@ class PausedPeer:
     def paused_tree(self) -> PausedTree:
         """Return a record of the stopped tree, from which any process of this node can resume it.
 
-        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        :raises TreeDisturbedError: one of the tree's processes has run or exited during the pause.
         """
         self._end_rewinder()
         return PausedTree.of(self._tree, self._limits.stop * self._limits.stop_tries)
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard, so that the tree stays stopped even if we die.
+        """Tell the guard not to resume this tree, so that it stays stopped even if our process dies, until
+        the migration is committed or aborted.
 
-        :raises GuardTookOverError: it has resumed the tree already.
+        :raises GuardTookOverError: the guard has resumed the tree already.
         """
         assert self._guard is not None, "open() comes first"
         dismiss_take_guard(self._guard)
         self._stopped = False
 
     def end(self) -> None:
-        """Remove the work files; the tree is not touched."""
+        """Remove the temporary folder that was made for pausing this tree, and let go of its guard. The tree
+        is neither resumed nor killed.
+        """
         self._end_rewinder()
         if self._work is not None and self._guard is not None:
             self._work.remove()
@@ -94,7 +99,7 @@ class PausedPeer:
             self._work = self._guard = None
 
     def abort(self) -> None:
-        """Resume the tree, and :meth:`end`."""
+        """Resume the tree that was paused for the migration of others, and remove our temporary files."""
         with self._guard.heartbeats() if self._guard else nullcontext():
             self._end_rewinder()
             if self._stopped and self._guard is not None and not self._guard.took_over():

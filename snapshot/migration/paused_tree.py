@@ -57,7 +57,9 @@ class PausedProcess(NamedTuple):
     starttime: int
     cpu_ns: int = 0
     stays_stopped: bool = False
-    """True if somebody else had stopped the process, so it must not be resumed."""
+    """True if the process was already stopped before the migration paused the tree, by a user's SIGSTOP for
+    example. We then leave it stopped when we resume the tree.
+    """
 
     def state(self) -> str:
         """Return the process's state letter; X once it is gone, even if its pid is reused."""
@@ -88,7 +90,9 @@ class PausedTree:
     """
 
     boot: str
-    """The machine's boot id, because pids mean nothing after a reboot."""
+    """The machine's boot id when the tree was paused. If it has changed since, the recorded pids belong to
+    other processes, and are not signalled.
+    """
     init: int
     """Pid of its cw-init; 0 if it has none."""
     init_starttime: int
@@ -108,9 +112,10 @@ class PausedTree:
 
     @classmethod
     def of(cls, tree: Tree, limit: timedelta, *, table: str = "") -> PausedTree:
-        """Describe a stopped tree, once the threads that a tracer has just released are asleep again.
+        """Return the record of a tree that is stopped for a migration. First waits up to `limit` until all
+        its threads are off the CPU, since a thread runs briefly when a tracer such as criu detaches from it.
 
-        :raises TreeDisturbedError: a process runs or has exited.
+        :raises TreeDisturbedError: a process keeps running or has exited.
         """
         deadline, processes, pid = time.monotonic() + limit.total_seconds(), [], tree.root.pid
         try:
@@ -186,14 +191,18 @@ class PausedTree:
                 process.send(signal.SIGCONT)
 
     def commit_files(self) -> None:
-        """Remove the temporary folders and backups that only an abort would have needed."""
+        """After a migration's commit, remove what the target kept only in case of an abort: the temporary
+        folders of the tree's unix sockets, and the backups of replaced files in /dev/shm.
+        """
         file_changes.drop_sockets(self.sockets, self.owner)
         file_changes.commit(self.made)
 
     def discard(self, limit: timedelta = _EXIT) -> None:
-        """Kill the tree without sending its peers a FIN or reset, now or later, and undo its file changes.
+        """Kill this paused copy of a migrating tree, because the tree runs on the other node. The remote ends
+        of its TCP connections get no FIN or reset, now or later. Files that the migration created for it here
+        are removed, and those that they replaced are put back.
 
-        :raises TreeLingersError: it has not exited in time; call again later.
+        :raises TreeLingersError: a process has not exited in time; call again later.
         """
         if self._same_boot():
             if self.table:
@@ -231,8 +240,8 @@ class PausedTree:
 def _is_off_cpu(pid: int, tid: int) -> bool:
     """Return whether a thread is stopped and has left the CPU.
 
-    It shows T a moment earlier; reading its `syscall` file waits for that (lib/syscall.c,
-    task_current_syscall).
+    /proc shows the state T a moment before the thread leaves the CPU. So we also read its `syscall` file in
+    /proc, which blocks until it has left (lib/syscall.c, task_current_syscall).
     """
     if procfs.thread_state(pid, tid) not in "TX":
         return False
@@ -248,10 +257,12 @@ def _cpu_ns(pid: int) -> int:
 
 
 def dismiss_take_guard(guard: Guard) -> None:
-    """Tell a take's guard not to resume the tree, even if we die.
+    """Tell the guard of a stopped tree not to resume it, even if our process dies.
 
-    :raises GuardTookOverError: the guard has already begun to resume it. It announces that before it reads
-        our instructions for the last time, so we check both before and after writing them.
+    The guard may be starting to resume the tree at this moment. It announces that before it reads our
+    instructions for the last time, so we look for its announcement both before and after writing them.
+
+    :raises GuardTookOverError: the guard has already begun to resume the tree.
     """
     guard.raise_if_took_over()
     guard.record_resumed()

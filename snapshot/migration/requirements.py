@@ -37,9 +37,11 @@ _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE
 
 
 def describe_tree(tree: Tree, criu: Criu, library_bytes: int) -> dict[str, Any]:
-    """Return what a tree needs of a target, read from /proc alone.
+    """Return, as JSON data, what a running tree needs of a migration's target node: its platform, memory,
+    ports and mapped files. The tree is only inspected, not stopped.
 
-    :param library_bytes: the budget for copies of mapped libraries.
+    :param library_bytes: the most bytes of mapped libraries that the migration will send along; those
+        libraries need not exist on the target.
     """
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}

@@ -76,10 +76,11 @@ class SendingTooSlowError(CwError):
 
 
 class MigrationSource:
-    """Sends one tree from this node to a migration's target. The parameters are those of a `TreeTake`.
+    """Sends one tree from this node to a migration's target. The parameters mean the same as those of
+    `TreeTake`, which takes one tree.
 
-    Call the methods in the order they are defined. :meth:`abort` undoes everything before
-    :meth:`dismiss_guard`.
+    Call the methods in the order they are defined. Until :meth:`dismiss_guard` is called, :meth:`abort`
+    undoes all that was done.
     """
 
     _sender: PageSender
@@ -173,7 +174,9 @@ class MigrationSource:
             self._send_message(self._baseline.shares_message(found, BatchKind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
-        """Return the bytes of pages that a pause would have to send now."""
+        """Return the bytes of memory that the job has changed since the pre-copy, and that would have to be
+        sent if the migration paused it now.
+        """
         found, tree = CopyRound(), self._tree_now()
         for member in tree.living:
             with self._translating_errors(), suppress(ProcessGoneError):
@@ -181,7 +184,9 @@ class MigrationSource:
         return found.bytes
 
     def open(self) -> None:
-        """Start the criu of the final dump, and do everything slow while the job still runs."""
+        """Prepare the migration's final dump while the job still runs, to keep the pause short: start criu,
+        load the nftables library and do the other slow setup.
+        """
         lock.preload()
         self._last.tree = self._tree_now()
         self._last.open()
@@ -208,22 +213,26 @@ class MigrationSource:
         return sockets
 
     def drain(self) -> None:
-        """Wait until the target has every page, and let criu finish."""
+        """Wait until the migration's target has received every page, then let criu finish the dump and
+        detach. The tree stays stopped.
+        """
         with self._translating_errors():
             self._await(self._flow)
         self._paused = self._last.detach_paused()
 
     def paused_tree(self) -> PausedTree:
-        """Return the dumped, stopped tree.
+        """Return a record of the dumped, stopped tree, from which any process of this node can resume or kill
+        it.
 
-        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        :raises TreeDisturbedError: one of the tree's processes has run or exited during the pause.
         """
         return self._paused.verified()
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard, so that the tree stays paused even if we die.
+        """Tell the guard not to resume the tree on the source, so that it stays paused even if our process
+        dies, until the migration is committed or aborted.
 
-        :raises GuardTookOverError: it has resumed the tree already.
+        :raises GuardTookOverError: the guard has resumed the tree already.
         """
         self._last.dismiss_guard()
 
@@ -312,7 +321,9 @@ class MigrationSource:
 
 
 def _in_background(work: Callable[[], _T]) -> Future[_T]:
-    """Run `work` in a daemon thread, because a dead network link must not keep the job stopped."""
+    """Run `work` in a daemon thread, and return its future. The caller can then give up waiting and resume
+    the job, even if `work` hangs on a dead network link.
+    """
     future: Future[_T] = Future()
 
     def run() -> None:

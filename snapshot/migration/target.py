@@ -56,8 +56,8 @@ class TargetStoppedWaitingError(CwError):
 
 
 class _TargetRestore(TreeRestore):
-    """A restore that does not touch files which the source still needs, and records the files that it
-    creates.
+    """The restore of a tree on a migration's target. It does not touch files that the source may still be
+    using, and records the files that it creates, so that an abort can remove them.
     """
 
     sockets: tuple[str, ...] = ()
@@ -183,7 +183,9 @@ class MigrationTarget:
 
     @property
     def launched(self) -> LaunchedTree | None:
-        """The tree's cw-init; None before :meth:`pre_copy`."""
+        """The pid and other details of the cw-init that was started on this node as the parent of the
+        arriving tree; None before :meth:`pre_copy`.
+        """
         return self._restore.launched if self._restore else None
 
     @property
@@ -272,21 +274,25 @@ class MigrationTarget:
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
 
     def reset(self, connections: Iterable[Sequence[int]]) -> None:
-        """Reset the restored connections that have these local and remote ports."""
+        """Abort, with a TCP reset, those of the restored tree's connections that have these (local port,
+        remote port) pairs. It is meant for connections whose other end is outside the job.
+        """
         assert self._restore is not None, "pre_copy() comes first"
         self._restore.reset(connections)
 
     def paused_tree(self) -> PausedTree:
-        """Return the restored, stopped tree.
+        """Return a record of the restored, stopped tree, from which any process of this node can resume or
+        kill it.
 
-        :raises TreeDisturbedError: somebody has resumed or killed a process.
+        :raises TreeDisturbedError: one of the tree's processes has run or exited since it was restored.
         """
         return self._paused.verified()
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard, so that the tree stays paused even if we die.
+        """Tell the guard not to kill the restored tree, so that it stays paused even if our process dies,
+        until the migration is committed or aborted.
 
-        :raises GuardTookOverError: it has removed the tree already.
+        :raises GuardTookOverError: the guard has killed the tree already.
         """
         assert self._restore is not None, "pre_copy() comes first"
         self._restore.dismiss_guard()

@@ -38,8 +38,12 @@ class FilesNotThereError(CwError):
 
 
 def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
-    """Return whether a file here may be the one that the source knows by its boot id, device and inode. A
-    shared file system has another device number on each node.
+    """Return whether a file on a migration's target (`here` is its stat) may be the very file that the source
+    uses, given the source's boot id and the file's device and inode there.
+
+    The inodes must be equal. Devices are compared only if both sides run on one kernel, because a network
+    file system has a different device number on each node. Otherwise any file that is not on a tmpfs may be
+    shared.
     """
     if here.st_ino != ino:
         return False

@@ -1,7 +1,8 @@
-"""Working on files with somebody else's ids, groups and capabilities, so that the kernel decides.
+"""Working on files with another user's ids, groups and capabilities, so that the kernel checks that user's
+permissions and not root's.
 
-Credentials belong to a thread (nptl(7)); glibc's wrappers would change all threads. The real and saved ids
-stay ours, so that user can neither signal nor trace us.
+Only one thread switches, by raw system calls, since glibc's wrappers would change all threads (nptl(7)). Its
+real and saved ids stay ours, so the other user can neither signal nor trace us.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ _OURS = Credentials(0, os.getegid(), capabilities=-1)
 
 
 def of_account(uid: int) -> Credentials:
-    """Return a user's credentials, with the groups that the account has now; with none if there is no
-    account.
+    """Return the credentials of the user `uid`, with the groups that the user database lists for that user
+    now. A uid without an account gets the group nogroup and no others.
     """
     try:
         entry = pwd.getpwuid(uid)
@@ -63,10 +64,10 @@ def of_account(uid: int) -> Credentials:
 
 
 def of_container(root: ContainerRoot) -> Credentials:
-    """Return the credentials of a container's process. If it may change its uid, they give access to every
-    user's files.
+    """Return the credentials of a container's process. If that process has CAP_SETUID, it could become any
+    user, so the result also has the capabilities that override file permissions.
 
-    :raises ProcessGoneError: it has exited.
+    :raises ProcessGoneError: the process has exited.
     """
     if root.user:
         return Credentials(root.user[0], root.user[1], tuple(root.user[2]))
@@ -76,9 +77,10 @@ def of_container(root: ContainerRoot) -> Credentials:
 
 
 def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
-    """Call `work` in a thread that has these credentials; with None, or if we are not root, as we are.
+    """Call `work` in a new thread that has the credentials `who`, and return its result. If `who` is None or
+    we are not root, call it directly, with our own credentials.
 
-    `work` must import nothing: the user may be unable to read our Python.
+    `work` must import no module: that user may be unable to read our Python installation.
     """
     if who is None or os.geteuid():
         return work()
@@ -119,9 +121,11 @@ def _become(who: Credentials) -> None:
 
 
 def _set_effective(capabilities: int) -> None:
-    """Set this thread's effective capabilities, as far as they are permitted.
+    """Set this thread's effective capabilities to the bit mask `capabilities`, less any that are not in its
+    permitted set.
 
-    capget(2) has two words each of effective, permitted and inheritable.
+    capget(2) returns six 32-bit words: effective, permitted and inheritable for the low bits, then for the
+    high bits.
     """
     header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
     _check(LIBC.capget(header, sets))
@@ -163,8 +167,9 @@ def _check_by_opening(fd: int, wanted: int) -> None:
 
 
 def reopen(fd: int, flags: int) -> int:
-    """Open the file of an O_PATH descriptor for I/O. If the acting user owns the file, its permission bits do
-    not prevent that, since the owner could change them.
+    """Open the file of an O_PATH descriptor for I/O, and return the new descriptor. If this thread acts as a
+    user who owns the file but is denied by its permission bits, open it with our own rights: an owner could
+    change those bits anyway.
     """
     try:
         return os.open(f"/proc/self/fd/{fd}", flags)

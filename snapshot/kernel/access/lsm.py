@@ -29,8 +29,8 @@ class SecurityLabel:
 def label_of(pid: int) -> SecurityLabel | None:
     """Return a process's AppArmor or SELinux label; None if the kernel runs neither.
 
-    Whether it runs one is read from our own /proc attributes, so a label that can't be read is an error and
-    never counts as missing.
+    We learn whether the kernel runs one from /proc/self/attr, not from the process. So failing to read the
+    process's label raises an error, and is never mistaken for having no label.
 
     :raises ProcessGoneError: the process has exited.
     """
@@ -65,10 +65,12 @@ def _module(proc: Path, file: str) -> str:
 
 
 def must_inherit(label: SecurityLabel | None) -> bool:
-    """Return whether a restored job can get `label` only by inheriting it from us: it is our label, and criu
-    can't set it.
+    """Return whether a restored job must get its AppArmor or SELinux `label` by inheriting it from our
+    process. That is so if we have the same label, and criu can't set it because it does not detect the
+    security module.
 
-    On a node with SELinux, containers have the agent's context unless their runtime was told otherwise.
+    Equal labels are common: on a node with SELinux, containers have the agent's context unless their runtime
+    was told otherwise.
     """
     return label is not None and label == label_of(os.getpid()) and bool(hidden_from_criu(label.module))
 

@@ -30,7 +30,9 @@ _UNLIMITED = (1 << 64) - 1
 
 @dataclass(frozen=True, slots=True)
 class ProcessRights:
-    """The rights of a process in our user namespace. Ids are the real ones; capabilities are bit masks."""
+    """What a process may do: its real uid and gid, groups, capabilities (as bit masks) and resource limits,
+    all as seen from our user namespace.
+    """
 
     uid: int
     gid: int

@@ -1,8 +1,9 @@
 """Reaching a container's root folder from outside the container.
 
-No thread enters the container: we keep importing modules and reading the store. Its root is held by a
-descriptor, and :mod:`.trusted_paths` walks from there. Never join a path to it: the kernel would resolve the
-container's absolute links in our root.
+None of our threads enters the container's mount namespace, because we still need our own files: Python
+modules and the repository. We hold the container's root by a descriptor, and :mod:`.trusted_paths` walks from
+there one name at a time. Never append a path to that root and open the result: the kernel would resolve the
+container's absolute symbolic links against our root.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ Root = Path | ContainerRoot
 
 
 def of_process(pid: int) -> Root:
-    """Return a process's root folder, with its mounts. Raises OSError or ProcessGoneError if it has
+    """Return the folder that a process sees as `/`, through which its own mounts are visible: a path in /proc
+    if it is our root too, else a `ContainerRoot`. Raises OSError or ProcessGoneError if the process has
     exited.
     """
     theirs = procfs.PROC / str(pid) / "root"
@@ -90,12 +92,10 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
     """Call `work`. If `root` is that of a container in another user namespace, do so with the file
     permissions of the container's user.
 
-    That user can mount any folder of the host anywhere, and the container's tmpfs mounts refuse files of an
-    unmapped uid such as ours (EOVERFLOW). It runs in a separate thread, because a new fsuid clears the
-    parent-death signal (prctl(2)).
-    @@ snapshot/kernel/access/symlink_ban.py:(_MOUNT_SETATTR, _NOSYMFOLLOW, RECURSIVE, _NOFOLLOW)
-    The system call number of mount_setattr(2), its attribute MOUNT_ATTR_NOSYMFOLLOW (since Linux 5.14), and
-    its flags AT_RECURSIVE and AT_SYMLINK_NOFOLLOW.
+    There are two reasons not to act as root there. That user can mount any folder of the host anywhere in the
+    container, and so could steer us to files that are closed to the user. And the container's tmpfs mounts
+    refuse files of an unmapped uid such as ours (EOVERFLOW). `work` then runs in a separate thread, because a
+    new fsuid clears a thread's parent-death signal (prctl(2)).
     """
     if not isinstance(root, ContainerRoot) or root.user is None:
         return work()
@@ -110,7 +110,9 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
 
 
 def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
-    """Give this thread a user's file permissions permanently."""
+    """Switch the calling thread's fsuid, fsgid and groups to these, so that it accesses files as that user.
+    It is not switched back.
+    """
     failed = LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
     _set_ids(uid, gid)
     if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors

@@ -1,4 +1,6 @@
-"""Keeping root from following the symbolic links of a mount namespace for a while."""
+"""Temporarily forbidding everybody, including root, to follow symbolic links on the mounts of one mount
+namespace (the mount option nosymfollow).
+"""
 
 from __future__ import annotations
 

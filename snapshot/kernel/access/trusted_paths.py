@@ -25,7 +25,9 @@ _OPEN_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 """Flags that reference a file without opening it, so no FIFO blocks and no device acts (open(2))."""
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MOST_LINKS = 40
-"""Same as the kernel's MAXSYMLINKS."""
+"""The most symbolic links that we follow in one path before failing with ELOOP; the same as the kernel's
+MAXSYMLINKS.
+"""
 
 
 class ForeignLinkError(OSError):
@@ -51,7 +53,9 @@ class PathHandle:
 
     @property
     def path(self) -> Path:
-        """A path to exactly this inode, whatever happens to its names."""
+        """A path in /proc/self/fd that leads to exactly this file, even if it is renamed or replaced
+        meanwhile.
+        """
         return Path(f"/proc/self/fd/{self.fd}")
 
 
@@ -101,10 +105,11 @@ def exists(path: str | Path, root: Root = ROOT) -> bool:
 
 
 def resolve(path: str | Path, root: Root) -> str:
-    """Return an existing path with all its links resolved, whoever made them. The links are read as text,
-    within `root`.
+    """Return an existing path with all its symbolic links resolved, whoever made them. We follow each link's
+    text ourselves, with `root` as `/`, so the result never leaves `root`.
 
-    :raises ForeignLinkError: one is in /proc, where the kernel does not go by the text (symlink(7)).
+    :raises ForeignLinkError: a link is in /proc, where the text may not be what the kernel would follow
+        (symlink(7), magic links).
     """
 
     def refuse_magic(link: str, _seen: os.stat_result, _folder: int) -> None:

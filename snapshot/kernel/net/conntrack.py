@@ -1,11 +1,13 @@
 """Querying and clearing the kernel's connection tracking in our network namespace.
 
-A connection that was redirected (:mod:`cw_snapshot.snapshot.network.translation.old_addresses`) stays tracked
-for days after it closes (nf_conntrack_tcp_timeout_established). A restored one with the same endpoints, which
-no longer needs redirecting, would be a second user of the tracked reply: the kernel then gives it another
-port (net/netfilter/nf_nat_core.c, get_unique_tuple), and the other end does not recognize it.
+When a job moves to new addresses, we redirect its connections with NAT
+(:mod:`cw_snapshot.snapshot.network.translation.old_addresses`). The kernel tracks such a connection for days
+after it closes (nf_conntrack_tcp_timeout_established). If the connection is later restored without NAT, its
+replies clash with that stale entry. The kernel then changes its port (net/netfilter/nf_nat_core.c,
+get_unique_tuple), and the other end does not recognize it. So stale entries must be deleted.
 
-This runs for each connection during a pause, for which pyroute2 is too slow: 0.7 ms a request.
+We speak netlink directly, because this runs for each connection during a pause, and pyroute2 takes 0.7 ms a
+request.
 """
 
 from __future__ import annotations
@@ -33,8 +35,9 @@ Endpoints = tuple[IPv4Address | IPv6Address, int, IPv4Address | IPv6Address, int
 """The two ends of a connection: source address, source port, destination address and destination port."""
 
 _NOT_TRACKED = (errno.ENOENT, errno.EINVAL)
-"""The errnos of a conntrack request that mean that the connection is not tracked, or that the kernel lacks
-nf_conntrack_netlink, in which case we have redirected no connection with NAT.
+"""The errnos of a conntrack request that we treat as "this connection is not tracked". ENOENT says just that.
+EINVAL means that the kernel lacks nf_conntrack_netlink; then we have redirected no connection with NAT, so
+there is no entry of ours to find.
 """
 
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
@@ -126,10 +129,11 @@ def _tuples() -> Iterator[bytes]:
 
 
 def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
-    """Return the source and destination that replies to some packets have on the other side of any NAT.
+    """Given the source and destination that a connection's packets have before NAT, return the source and
+    destination of the replies as the remote end sends them. For an untracked connection, that is `packets`
+    reversed.
 
-    :param packets: their source and destination before NAT.
-    :raises ConntrackError: the kernel does not tell.
+    :raises ConntrackError: the kernel refused the query.
     """
     found = attributes(_exchange(_GET, protocol, packets)) if _tracked() != 0 else {}
     if not found:
@@ -180,7 +184,9 @@ def _socket(_pid: int, _network: int) -> int:
 
 
 def _exchange(verb: int, protocol: int, ends: Endpoints) -> bytes:
-    """Send one request, and return the attributes of the kernel's answer; empty if it has none."""
+    """Send the kernel one conntrack request (get or delete) about the connection `ends`. Return the netlink
+    attributes of the answer, unparsed; empty if it has none, or the connection is not tracked.
+    """
     answer = b""
     try:
         with _lock:

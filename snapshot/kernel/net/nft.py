@@ -20,7 +20,9 @@ aborts from descriptor 1024 on.
 
 
 class NftError(Exception):
-    """nft's error message, or why it could not be started."""
+    """An nftables command failed. The text is nft's error message, or the reason why nft could not be
+    started.
+    """
 
 
 def network_namespace() -> int:
@@ -29,8 +31,10 @@ def network_namespace() -> int:
 
 
 class _NftContext:
-    """A context of libnftables(3). It is never closed: that waits for an RCU grace period after a deletion
-    (net/netfilter/nf_tables_api.c, nft_rcv_nl_event), which is most of what the nft program costs."""
+    """A context of libnftables(3), through which we change firewall rules without running the nft program. It
+    is never closed, because closing waits for an RCU grace period after a deletion
+    (net/netfilter/nf_tables_api.c, nft_rcv_nl_event). That wait is most of the time that a run of nft takes.
+    """
 
     def __init__(self) -> None:
         self._calls = ctypes.CDLL("libnftables.so.1")
@@ -66,9 +70,9 @@ def load_library() -> None:
 
 
 def apply(commands: str) -> None:
-    """Apply nft(8) commands atomically.
+    """Apply nft(8) commands atomically in this thread's network namespace.
 
-    :raises NftError: nothing changed.
+    :raises NftError: a command failed, so none has taken effect.
     """
     if library := _libraries.get((os.getpid(), network_namespace())):
         library.apply(commands)

@@ -1,6 +1,8 @@
-"""The TCP sockets of our network namespace, including those that no descriptor holds (sock_diag(7)).
+"""Listing the TCP sockets of our network namespace, including those that no descriptor holds, with
+sock_diag(7).
 
-Unlike /proc/net/tcp, the kernel filters by state: a busy server has tens of thousands in TIME_WAIT.
+We use it instead of /proc/net/tcp because it lets the kernel filter by state: a busy server has tens of
+thousands of sockets in TIME_WAIT.
 """
 
 from __future__ import annotations

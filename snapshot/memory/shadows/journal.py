@@ -24,8 +24,8 @@ _ENTRY = struct.Struct("<iiiiiiQQQQ")
 _ENTRY_BYTES = 512
 _THREAD = struct.Struct("<iiiI")
 _THREAD_ROOM = 1 << 17
-"""How many threads the shadow journal, the file that we share with our plugin in criu, can list. System calls
-that the pause interrupts in further threads are not restarted.
+"""How many threads we can list in the journal file, through which we ask our plugin in criu to restart the
+system calls that the pause interrupted. Threads beyond this number do not have their calls restarted.
 """
 _RESTARTED = 1
 _COUNT_AT = 12
@@ -63,20 +63,20 @@ class PluginPhase(IntEnum):
 
 
 class ShadowState(IntEnum):
-    """The state of one task while its shadow is made."""
+    """How far our plugin in criu has come with making the shadow of one process."""
 
     PENDING = 0
     DIRTY = 1
-    """To make the process fork its shadow, our plugin in criu has changed its registers, signal mask or code,
-    and not yet put them back. So it must not run.
+    """The state of a job's process that must not be resumed: our plugin in criu has changed its registers,
+    signal mask or code to make it fork its shadow, and has not yet put them back.
     """
     SHADOWED = 2
     FAILED = 3
 
 
 class ShadowStep(IntEnum):
-    """The step of forking a shadow at which our plugin in criu is, or has failed. Tests also use it to inject
-    a fault.
+    """The steps by which our plugin in criu forks one shadow. The plugin records the step that it has reached
+    or failed at, and tests name one to inject a fault there.
     """
 
     NONE = 0
@@ -169,13 +169,13 @@ class ShadowJournal:
     def request_shadows(
         self, ns_pids: Sequence[int], threads: Sequence[tuple[int, int]] = (), *, refuse: int = 0
     ) -> None:
-        """Instruct the plugin to make a shadow of each of these tasks.
+        """Instruct our plugin in criu to make a shadow of each of these processes.
 
-        :param threads: (pid, tid) of the threads whose interrupted calls may be restarted, grouped by
-            process.
-        :param refuse: if not 0, the plugin makes no shadow, reports this errno, and holds the tasks so that
-            their pages can be copied.
-        :raises TooManyProcessesError: there is no room for them.
+        :param threads: (pid, tid) of the threads whose system calls the plugin may restart if the pause
+            interrupted them, grouped by process.
+        :param refuse: if not 0, the plugin makes no shadow, reports this errno, and keeps the processes
+            frozen so that we can copy their pages directly.
+        :raises TooManyProcessesError: the journal file was created for fewer processes.
         """
         if len(ns_pids) > self._room:
             raise TooManyProcessesError(found=len(ns_pids), room=self._room)
@@ -196,7 +196,9 @@ class ShadowJournal:
         return self._at(self._room) + _THREAD.size * index
 
     def restarted_threads(self) -> list[int]:
-        """Return the ids of the threads that the plugin has rewound to restart their system call."""
+        """Return the ids of the job's threads whose registers our plugin in criu has set back, so that they
+        repeat the system call that the pause interrupted.
+        """
         count = _U32.unpack_from(self._map, _THREADS_AT)[0]
         found = [_THREAD.unpack_from(self._map, self._thread_at(index)) for index in range(count)]
         return [tid for _, tid, state, _ in found if state == _RESTARTED]

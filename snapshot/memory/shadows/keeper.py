@@ -30,9 +30,11 @@ class ShadowDiedError(CwError):
 
 
 class ShadowKeeper:
-    """All shadows of one take, held stopped by one `cw-keeper`.
+    """Keeps all shadows of one take stopped, through a helper process, `cw-keeper`, and tracks which are
+    alive.
 
-    When this process dies, the keeper drops every shadow; when the keeper dies, the kernel does.
+    No shadow outlives the take: if our process dies, cw-keeper kills them all, and if cw-keeper dies, the
+    kernel does.
     """
 
     def __init__(self, pids: Sequence[int], ready: timedelta) -> None:
@@ -92,7 +94,9 @@ class ShadowKeeper:
         self._send(f"drop {pid}")
 
     def free(self, pid: int, start: int, end: int) -> None:
-        """Have a shadow unmap the whole pages between two addresses soon. Reading them then fails."""
+        """Ask a shadow to unmap the whole pages between two addresses, to give their memory back; this does
+        not wait for it. Those pages can't be read afterwards.
+        """
         self._send(f"free {pid} {start + -start % PAGESIZE:x} {end - end % PAGESIZE:x}")
 
     def _send(self, line: str) -> None:
@@ -102,7 +106,7 @@ class ShadowKeeper:
             self._keeper.stdin.flush()
 
     def close(self) -> None:
-        """Drop all shadows and wait until they are gone."""
+        """Kill all shadows of this take, and wait until they have exited."""
         if self._keeper.stdin is not None and not self._keeper.stdin.closed:
             with self._writing, suppress(BrokenPipeError):
                 self._keeper.stdin.close()

@@ -1,9 +1,10 @@
-"""Watching the memory that is left to a job while its shadows live.
+"""Watching a job's free memory during a take, and killing its shadows before that memory runs out.
 
-A shadow costs what the job rewrites. When that does not fit, the kernel kills the shadow and not the job
-(oom_score_adj 1000), but only after it has slowed the job down by reclaiming memory; so the shadows are
-dropped a little earlier. The snapshot is lost either way, but the job survives. With memory.oom.group it
-would not, so there the job resumes only when the shadows fit (snapshot/preflight/job/shadow_budget.py).
+Each page that the job writes while it has shadows is copied, and so uses extra memory. If memory runs out,
+the kernel kills a shadow and not the job (oom_score_adj 1000), but it first slows the job down by reclaiming
+memory. So we kill the shadows a little earlier. Either way the snapshot is lost and the job survives. With
+memory.oom.group the kernel would kill the job too, so such a job is resumed only once its shadows are sure to
+fit (snapshot/preflight/job/shadow_budget.py).
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 
 _RESERVE_PARTS = 32
-"""The job's memory limit divided by this is the free memory below which a take kills its shadows to protect
-the job, before a lower and an upper bound are applied.
+"""The divisor that gives a job's memory reserve from its memory limit. A take kills its shadows, to protect
+the job, when less than the reserve is free. The reserve also has a lower and an upper bound.
 """
 _LEAST_RESERVE = 16 << 20
 _LARGEST_RESERVE = 512 << 20
-"""The upper bound, in bytes, of the free memory that a take reserves for the job by killing its shadows. The
-reserve is also at most half of what was free when the job was stopped.
+"""The upper bound, in bytes, of a job's memory reserve: the amount of free memory below which a take kills
+its shadows to protect the job. The reserve is also at most half of what was free when the job was stopped.
 """
 _FASTEST_WRITER = 8 << 30
 """The highest rate, in bytes per second, at which we assume that a job's writes use up memory while it has
@@ -91,7 +92,9 @@ class MemoryWatch:
         return cgroups.memory_groups(self._folders)
 
     def spare(self) -> int:
-        """Return how many bytes can still be used before the shadows are dropped."""
+        """Return how many more bytes of memory the job and its shadows can use before we kill the shadows to
+        protect the job.
+        """
         return self._tightest()[0]
 
     def _tightest(self) -> tuple[int, MemoryGroup]:
@@ -134,10 +137,11 @@ class MemoryWatch:
 
 
 def _restore_thread_priority() -> None:
-    """Give all threads of this take the priority of its main thread.
+    """Give all threads of our process the CPU priority of its main thread, after we have killed the shadows
+    for lack of memory.
 
-    A thread that waits for a CPU in the middle of a read holds the memory of a dead shadow (fs/proc/base.c,
-    mem_rw), which the job needs now.
+    A dead shadow's memory is not freed while a thread is in the middle of reading it (fs/proc/base.c,
+    mem_rw). A reader with low priority might wait long for a CPU, and the job needs that memory now.
     """
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
     for name in os.listdir("/proc/self/task"):
@@ -147,8 +151,8 @@ def _restore_thread_priority() -> None:
 
 
 def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:
-    """Return a line for an error message about each cgroup in which the OOM killer has killed a process
-    between the two readings.
+    """Compare two readings of the job's memory cgroups, `before` and `after`. Return a line of text, for an
+    error message, about each cgroup in which the OOM killer has killed a process in between.
     """
     kills = {group.place: group.oom_kills for group in before}
     return [

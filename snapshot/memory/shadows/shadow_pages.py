@@ -46,7 +46,7 @@ class ShadowPages:
     """Keeps a tree's shadows alive, and provides readers of their pages for the take to store.
 
     :param space: inode of the job's pid namespace.
-    :param made: pid of the shadow of each process, both inside that namespace.
+    :param made: maps the pid of each of the job's processes to the pid of its shadow, both in that namespace.
     :param watch: kills the shadows when memory runs short.
     """
 
@@ -63,18 +63,22 @@ class ShadowPages:
         self._cost_before: dict[int, int] = {}
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
-        """For each shadow that unmaps its pages as they are read: the bytes to read that it shares with no
-        other shadow, and its anonymous and swapped bytes before reading began.
+        """The starting figures from which we work out how much memory a shadow still holds, if it unmaps its
+        pages as they are read. Maps the pid of the job's process to two sizes of its shadow, in bytes: the
+        pages to read that no other shadow shares, and its RssAnon plus VmSwap before reading began.
         """
         self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
-        """The extra memory that the shadows have cost: the sum of each one's private bytes when it was killed
-        or, if that is more, before it began to unmap the pages already read.
+        """The extra memory that the shadows have cost, summed over those killed so far. Each counts with the
+        bytes that it shared with no other process, measured just before it was killed. A shadow that unmaps
+        its pages as they are read is also measured before reading, and the larger figure counts.
         """
 
     @property
     def pids(self) -> Mapping[int, int]:
-        """Our pid of each process's shadow, by the pid that the process has in its own namespace."""
+        """Maps the pid of each of the job's processes, in the job's pid namespace, to the pid of its shadow
+        in our pid namespace.
+        """
         return self._shadow
 
     def streams(
@@ -85,12 +89,12 @@ class ShadowPages:
         *,
         stopped: bool = False,
     ) -> list[TakeStream]:
-        """Return what the take must store of memory: a reader for each process's own pages, and one for each
-        group of processes that share pages after a fork. criu's pagemap images of the shared pages are
-        written to `folder`.
+        """Return the readers of all memory that the take must store: one for each process's own pages, and
+        one for each group of processes that share pages after a fork. criu's pagemap images of the shared
+        pages are written to `folder`.
 
-        :param shrinking: our pids of processes whose shadows unmap each of their own pages once it is read.
-            Shared pages stay mapped.
+        :param shrinking: the processes, by pid in our pid namespace, whose shadows save memory by unmapping
+            each page once it is read. Pages that several processes share stay mapped.
         :param stopped: the job has not run since the shadows were made, so they cost no memory yet.
         """
         sources = {}
@@ -111,11 +115,12 @@ class ShadowPages:
         return found
 
     def held_bytes(self) -> int | None:
-        """Return the most memory that the shadows can still cost, given that each unmaps its pages once they
-        are read; None when all shadows are gone.
+        """Return the bytes of pages that the shadows still map, which is the most extra memory that the job's
+        writes can still cause; None when all shadows are gone. Use it only if every shadow unmaps its pages
+        once they are read.
 
-        We ask the kernel what they have freed, because cw-keeper, which makes them unmap, may be behind or
-        unable to.
+        We ask the kernel how much they have freed, because our helper cw-keeper, which makes them unmap, may
+        lag or fail to do so.
         """
         alive = set(filter(self._alive, self._shadow))
         held = sum(f.addresses.size * procfs.PAGE_SIZE for f in self.families if alive & f.members.keys())
@@ -170,12 +175,14 @@ class ShadowPages:
             self.extra_memory_bytes += cost
 
     def _drop_all(self) -> None:
-        """Drop all shadows because the job needs the memory. Unread pages are lost."""
+        """Kill all shadows because the job needs their memory. Their unread pages are lost, and with them the
+        snapshot.
+        """
         for shadow in self._shadow.values():
             self._shadows.drop(shadow)
 
     def close(self) -> None:
-        """Drop all shadows and wait until they are gone."""
+        """Stop watching the job's free memory, kill all shadows, and wait until they have exited."""
         self._watch.close()
         self._shadows.close()
 
@@ -188,10 +195,11 @@ def _resident(pid: int) -> int:
 
 
 def _host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
-    """Return each shadow's pid in our namespace, by the pid of its process in the job's.
+    """Return a map from the pid of each of the job's processes, in the job's pid namespace, to the pid of its
+    shadow in ours.
 
-    Most are children of the job's cw-init. If the job has a subreaper of its own, or is pid 1, they may be
-    anywhere below it.
+    All of /proc is searched. Most shadows are children of the job's cw-init, but if the job has a subreaper
+    of its own, or is pid 1, they may be anywhere in its tree.
     """
     of = {shadow: pid for pid, shadow in made.items()}
     found = {}

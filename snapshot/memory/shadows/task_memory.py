@@ -61,11 +61,13 @@ class TaskMemory:
     def source(
         self, shadow: int, still_valid: Callable[[], bool], release: Callable[[], None]
     ) -> StreamSource:
-        """Return a source of the task's pages as they were at the stop.
+        """Return a reader of the process's private pages as they were in the pause. It reads from the shadow
+        or, if there is none, from the copy that we made in the pause.
 
-        :param shadow: pid of its shadow; not used for a copied task.
-        :raises ShadowDiedError: it is dead already.
-        :raises MappingChangedError: the shadow can't stand in for the task.
+        :param shadow: pid of the process's shadow; ignored if its pages were copied.
+        :raises ShadowDiedError: the shadow is dead already.
+        :raises MappingChangedError: the shadow's mappings differ from the dumped ones in a way that we can't
+            correct.
         """
         if self._copied is not None:
             return self._copied

@@ -1,11 +1,11 @@
 """The VmFlags of a job's mappings: read before the pause, given to criu, and corrected from the shadow
 afterwards.
 
-criu needs the VmFlags of /proc/PID/smaps, and the kernel walks all page tables to show them. So they are read
-while the job runs and handed to criu as a table (criu_cow_c/dump/vmflags.h). A mapping may have changed
-between that reading and the stop: the shadow is a copy of the stopped process with the same flags, and its
-smaps, read after the pause, is authoritative. We correct the image where possible; a change that a shadow
-can't follow loses the snapshot.
+criu needs the VmFlags of /proc/PID/smaps, which is slow to read because the kernel walks all page tables. So
+we read them while the job runs, and hand them to criu as a table (criu_cow_c/dump/vmflags.h). A mapping may
+change between that reading and the pause. The shadow has the flags of the stopped process, so after the pause
+we read its smaps and correct criu's image to match. If the image can't be corrected, or the shadow lacks a
+mapping's pages, the take fails.
 """
 
 from __future__ import annotations
@@ -79,8 +79,9 @@ class MappingInfo:
 
     flags: Flags
     stopped_only: frozenset[tuple[int, int]]
-    """The mappings that must be read during the pause: a fork does not copy them, or not for long
-    (hugetlb).
+    """The (start, end) of the mappings whose pages must be read during the pause and not from the shadow. A
+    fork does not copy them (MADV_DONTFORK, MADV_WIPEONFORK), or the shadow loses them when the job writes to
+    them (hugetlb).
     """
     files_written: frozenset[str]
     """The files that the process can change through a shared mapping."""
@@ -146,7 +147,8 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
 
 def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags) -> None:
     """Correct the mapping flags in criu's image of a process, which were read before the pause, to the
-    VmFlags of the stopped process itself. Quick: it looks only at mappings whose flags criu could not know.
+    VmFlags of the stopped process itself. To be quick, it corrects only the mappings that are new or changed
+    since that reading, and those with MADV_WIPEONFORK, which criu 4.1 does not record.
 
     :raises MappingChangedError: a difference can't be corrected.
     """

@@ -42,8 +42,8 @@ class _FamilyMember(NamedTuple):
     """
     head: Any
     own: list[Any]
-    """The entries of this process's pagemap image (criu's list of its pages) other than those for pages that
-    it shares after a fork.
+    """The entries of this process's pagemap image (criu's list of its pages) that describe its own pages, as
+    opposed to pages that it shares with other processes after a fork.
     """
 
 
@@ -61,14 +61,16 @@ class StagedFamily:
         self._folder = folder
         self._to_file = to_file
         self._owner = 0
-        """The number under which `PageStaging` keeps these shared pages, in place of a pid. It is negative,
-        so that it is no process's pid.
+        """A stand-in pid for the pages that a group of processes share after a fork: `PageStaging`, which
+        holds arriving pages during a restore, files them by pid. It is negative, so that no real process has
+        it.
         """
         self._addresses = Ranges()
         self._members: dict[int, _FamilyMember] = {}
         self.staging: PageStaging | None = None
-        """The object that writes the shared pages into the restoring criu's memory. If None, they all go to
-        an image file, and criu restores them from there.
+        """The object that writes the pages which processes share after a fork into the restoring criu's
+        memory, for the restored processes to inherit. If None, they all go to an image file, and criu
+        restores them from there.
         """
         reachable, spans = direct_fork_parents(images.tasks(folder)), []
         for pid, mm in images.memory_maps(folder).items():
@@ -95,9 +97,11 @@ class StagedFamily:
         self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
-        """Return the mappings that the restoring criu must create to hold the fork-shared pages of the job's
-        mappings `vmas`. They get no huge pages: one shared 4 KiB page would keep a whole huge page allocated,
-        beside each process's own copies of the rest.
+        """Return the mappings that the restoring criu must create in itself to hold the pages that the job's
+        processes share after a fork, within the job's mappings `vmas`.
+
+        These mappings do not ask for huge pages. A single 4 KiB page that stays shared would keep its whole
+        huge page allocated, even after every process has made its own copy of the rest.
         """
         spans, claimed = [], Ranges()
         for flags in sorted({vma.flags for vma in vmas}):
@@ -107,8 +111,8 @@ class StagedFamily:
         return mappings.layout_for_process(self._owner, spans)
 
     def _index(self, wanted: Ranges) -> _StreamIndex:
-        """Return the offsets of the `wanted` addresses in the stored data, which holds all pages that this
-        group of forked processes shares, in ascending order.
+        """Return a table of where the pages at the `wanted` addresses lie in the snapshot's file of the pages
+        that a group of processes share after a fork. That file holds them without gaps, in address order.
         """
         if wanted - self._addresses:
             raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lacks pages of a member")
@@ -127,13 +131,14 @@ class StagedFamily:
         self.staging.write(self._owner, staged)
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Do nothing for a range of zeros: the new mappings in criu and the new image file that receive the
-        pages read as zeros already.
+        """Do nothing when a restore reports a range of zeros among the pages that processes share after a
+        fork. Such pages go to new mappings in criu or to a new image file, and both read as zeros already.
         """
 
     def share_with_members(self) -> None:
-        """After the last write, assign to each forked process the shared pages that it will inherit from
-        criu's memory. They are removed from its pagemap image, so that criu does not restore them too.
+        """Once all pages that a group of processes share after a fork are in the restoring criu's memory,
+        record which of them each process is to inherit from there. They are removed from that process's
+        pagemap image, so that criu does not restore them a second time.
         """
         if self.staging is None:
             return

@@ -47,8 +47,8 @@ class StagingMapping:
     start: int
     end: int
     claimed: list[tuple[int, int]] = field(default_factory=list)
-    """(start, end) of the job's mappings whose pages this mapping in criu holds. The rest of it is room for
-    them to grow before a migration's pause.
+    """The (start, end) of the job's mappings whose pages we write into this mapping in the restoring criu.
+    The mapping in criu is larger than they are, because a migrating job still runs and may extend them.
     """
     shift: int = 0
     """What to add to an address in the job's process to get the address in the restoring criu at which that
@@ -56,8 +56,9 @@ class StagingMapping:
     """
     written: RangeAccumulator = field(default_factory=RangeAccumulator)
     lent: dict[int, Ranges] = field(default_factory=dict)
-    """By pid, the pages of this mapping that other processes inherit too, because they shared them after a
-    fork with the process whose pages it holds.
+    """This mapping in the restoring criu holds one process's pages. This field maps the pid of each other
+    process that shared some of them after a fork to the addresses of those pages, so that it inherits them
+    too.
     """
 
 
@@ -93,8 +94,9 @@ def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
 
 
 def why_unavailable(criu: Criu) -> str:
-    """Return why pages can't be restored here by writing them into criu and moving them with mremap(2); empty
-    if they can. That needs a tested criu version, and far more address space than memory.
+    """Return why a restore on this machine can't use the fast method of writing pages into criu's memory and
+    moving them into the job's processes with mremap(2); empty if it can. The method needs a criu version that
+    we have tested, and the freedom to map far more address space than there is memory.
     """
     if criu.version[:2] > _NEWEST_CRIU:
         return f"remapping is not tested with criu {criu.version_text}"

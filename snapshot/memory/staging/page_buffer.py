@@ -14,15 +14,18 @@ BLOCK = 4 << 20
 
 
 class PageBuffer:
-    """A sparse copy of one address space; zero where nothing was written. Threads may write different pages
-    at the same time."""
+    """Holds, in our own memory, the pages of one process that has not been restored yet, by their addresses
+    in that process. Addresses that were never written read as zeros. Threads may write different pages at the
+    same time.
+    """
 
     def __init__(self) -> None:
         self._blocks: dict[int, memoryview] = {}
 
     def view(self, start: int, end: int) -> memoryview:
-        """Return a writable view of the buffered memory from address `start` to `end`. It ends earlier at a
-        multiple of :data:`BLOCK`, the unit in which the buffer is allocated.
+        """Return a writable view of the buffered memory from address `start` to `end`. The buffer is
+        allocated in blocks of :data:`BLOCK` bytes, so the view is cut short at the end of the block that
+        holds `start`.
         """
         number, offset = divmod(start, BLOCK)
         if number not in self._blocks:
@@ -44,7 +47,9 @@ class PageBuffer:
         return [(start, self.view(start, end)) for start, end in ranges.split_at(BLOCK)]
 
     def drain(self, ranges: Ranges) -> Iterator[list[Piece]]:
-        """Yield the pages in `ranges` block by block, and free the whole buffer on the way."""
+        """Yield the buffered pages in `ranges` as lists of (address, data), one list for each allocated block
+        of the buffer, and free each block once it is consumed. The buffer is empty afterwards.
+        """
         for number, parts in groupby(ranges.split_at(BLOCK), lambda part: part[0] // BLOCK):
             yield [(start, self.view(start, end)) for start, end in parts]
             del self._blocks[number]

@@ -40,8 +40,9 @@ or (None) into a buffer in our own memory.
 class _StagedProcess:
     edges: list[int] = field(default_factory=list)
     targets: list[_PageTarget] = field(default_factory=lambda: [None])
-    """Where arriving pages are written (criu, the restored process, or None for our buffer), for each address
-    range before, between and after the ascending addresses in `edges`.
+    """Where the pages of one process are written when they arrive during a restore. The addresses in `edges`
+    cut its address space into ranges, and this list has one item for each range: a mapping in criu, the
+    restored process, or None for a buffer in our own memory.
     """
     pages: PageBuffer = field(default_factory=PageBuffer)
     kept: RangeAccumulator = field(default_factory=RangeAccumulator)
@@ -96,8 +97,8 @@ class PageStaging:
         self.table.publish()
 
     def attach(self, criu: int) -> None:
-        """Start writing arriving pages into the restoring criu with this pid, which has by now created the
-        mappings that we requested for them in :attr:`table`.
+        """Start writing the job's pages, as they arrive, into the memory of the restoring criu with this pid.
+        Call it once that criu has created the mappings that we asked it to make for those pages.
         """
         self._into = ProcessMemory(criu, writable=True)
         self._files.callback(self._into.close)
@@ -193,9 +194,9 @@ class PageStaging:
         return {mapping: ranges for mapping, ranges in found.items() if ranges}
 
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
-        """Give the process `ns_pid` the pages at `runs` that have been received so far for `parent`, because
-        the two shared them after a fork. Pages that are restored by mremap(2) stay shared; the others are
-        copied.
+        """During a restore, give the process `ns_pid` the pages that have been received so far for the
+        process `parent` in the address ranges `runs`, because the two shared them after a fork. Pages that
+        wait in criu's memory will be inherited, and so stay shared; those in our own buffer are copied.
         """
         with self._lock:
             self._raise_if_closed()
@@ -220,9 +221,9 @@ class PageStaging:
             yield
 
     def seal(self, folder: Path, layouts: Mapping[int, ProcessLayout]) -> None:
-        """Stop writing pages into criu's memory, and plan how the processes in the images in `folder` will
-        take them over by mremap(2). Pages that they can't take over are copied to our buffer. Call it right
-        before asking criu to restore.
+        """Stop writing the job's pages into the restoring criu's memory, and plan how the restored processes
+        will move them into place with mremap(2). Pages that can't be moved are copied to a buffer in our own
+        memory, to be written later. Call it right before asking criu to restore the images in `folder`.
         """
         with self._exclusive():
             self._sealed = True
@@ -257,11 +258,12 @@ class PageStaging:
                 self._processes[pid].route([(start, end, sink) for start, end in anonymous])
 
     def fill(self, runs: Mapping[int, Runs] | None) -> None:
-        """Complete the restored processes' memory: write the pages that wait in our buffer, and zero those
-        that were received but that the job has freed since. Call it after the last :meth:`write`.
+        """Complete the restored processes' memory by writing the pages that wait in our buffer. Pages that a
+        migration pre-copied, but that the job has freed since, are zeroed. Call it after the last
+        :meth:`write`.
 
-        :param runs: by pid, the pages that the processes have in the end; all others read as if they had
-            never been received. None keeps every received page that lies in a private mapping.
+        :param runs: by pid, the address ranges of the pages that each process must end up with; received
+            pages outside them are discarded. None keeps every received page that lies in a private mapping.
         """
         for pid, sink in self._sinks.items():
             process = self._processes[pid]

@@ -21,13 +21,14 @@ from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping, advice_
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapStep, RemapTable, huge_page_bytes
 
 StagedPages = Mapping[StagingMapping, Ranges]
-"""The addresses of one process's pages that are held in the restoring criu, by the mapping in criu that holds
-them. Each page is in only one.
+"""Says where one process's pages wait in the restoring criu's memory: maps each of criu's mappings to the
+addresses, in that process, of the pages that it holds. No page is listed twice.
 """
 
 _SHARED_WEIGHT = 8
-"""How many of a process's own pages one fork-shared page counts for, when we choose which pages to restore by
-mremap(2) and which to copy. Copying an own page costs time once; copying a shared one costs memory for good.
+"""The weight of a page that processes share after a fork, relative to an unshared page, when a restore
+chooses which pages to move with mremap(2) and which to copy. Copying an unshared page costs time once;
+copying a shared one also costs memory for as long as the job runs.
 """
 _KERNEL_SPACE = 1 << 63
 
@@ -109,9 +110,10 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
 
 
 def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
-    """For each of a process's mappings `vmas`, choose the mapping in criu's memory from which mremap(2) will
-    take it: of those whose range and flags fit, the one that saves the most copying of pages. Mappings
-    without one are left out.
+    """Return pairs of a job's mapping from `vmas` and the mapping in the restoring criu that mremap(2) will
+    move its pages from. Several of criu's mappings may hold some of those pages. Among those whose address
+    range and flags fit, we choose the one that leaves the least to copy. A job's mapping for which none fits
+    is left out.
     """
     starts, ends = bounds(vmas)
     flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
@@ -174,12 +176,14 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
 
 
 def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
-    """Return the two entries that replace a mapping in criu's mm image, so that criu creates it early, at a
-    temporary address (criu's "premap"), with an mmap call that our preloaded library intercepts.
+    """Return two entries for criu's mm image (its list of a process's mappings) that replace the mapping
+    `vma`. They make criu create that mapping with an mmap call that our preloaded library answers by moving
+    pages in with mremap(2).
 
-    criu does so for a MAP_GROWSDOWN entry that touches the one before, here an empty one (criu/mem.c,
-    vma_force_premap). Without MAP_ANONYMOUS and with an id of its own, it matches no mapping of the parent
-    process (check_cow_vmas), and mmap fails unless our library answers.
+    The first entry is empty, and the second has MAP_GROWSDOWN. criu creates such a mapping early, at a
+    temporary address, if it touches the entry before it (criu/mem.c, vma_force_premap). The second also lacks
+    MAP_ANONYMOUS and has a unique id. So criu does not inherit it from the parent process (check_cow_vmas),
+    and the mmap call fails unless our library answers it.
     """
     entry, flags = type(vma), images.MAP_PRIVATE | images.MAP_GROWSDOWN
     both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}

@@ -49,9 +49,10 @@ class RemapStep(IntEnum):
     setting << 32.
     """
     TASK = 2
-    """Tells our library in criu that it will restore the process `pid` as a child of the pid `from`, and may
-    assemble its memory in the free range of `bytes` at address `to`. `detail` counts the forks (its own and
-    its children's) and mremap calls after which the process is done.
+    """Tells our library in criu about one process to restore. In this table row, `pid` is the process and
+    `from` is its parent's pid. `to` and `bytes` give a free address range in which criu may assemble its
+    memory. `detail` is how many events to expect before the process is done: its own fork, its children's
+    forks and its mremap calls.
     """
     PASS = 3
     """Instructs our library in criu to let the process `pid`, when it is forked, inherit criu's mapping at
@@ -61,8 +62,9 @@ class RemapStep(IntEnum):
     COPY = 5
     ZERO = 6
     PAD = 7
-    """Instructs our library in criu to reserve address space before the next mapping that it moves, so that
-    this one can have the same offset within a huge page as its address in the job, `from`.
+    """Instructs our library in criu to leave a gap in the address space before the next of the job's mappings
+    that it moves with mremap(2). The gap lets that mapping be aligned to huge pages as it is at its final
+    address (the row's `from` column), so that huge pages move whole.
     """
     MOVE = 8
     """Instructs our library in criu to mremap(2) the `bytes` at address `from` to where criu assembles the
@@ -125,14 +127,16 @@ class RemapTable:
         return list(memoryview(os.pread(self.fd, _ROW_BYTES, number * _ROW_BYTES)).cast("q"))
 
     def target(self, index: int) -> int:
-        """Return the target address in the table's row `index`. For a request to create a mapping, our
-        library in criu has written that mapping's address there; 0 if it failed.
+        """Return the `to` address in row `index` of the table of instructions for our library in criu. If the
+        row asked for a new mapping, the library has written that mapping's address there, or 0 if it could
+        not create it.
         """
         return self._row(1 + index)[3]
 
     def check(self, *, complete: bool) -> None:
-        """Raise :class:`RemapFailedError` if our library in criu reports that one of the table's instructions
-        failed or, with `complete`, if a restored process has not yet carried out all of its own.
+        """Raise :class:`RemapFailedError` if our library in criu reports that it failed at an instruction for
+        moving pages into a restored process. With `complete`, also raise if any restored process has not
+        finished moving its pages.
         """
         _, _, settled, failed, error, _ = self._row(0)
         if failed:
