@@ -16,7 +16,8 @@ from cw_snapshot.lab.topology import LabNode, LabTopology
 
 PORT = 7431
 STATES = "node-states"
-"""The folder in which a lab records drained and fenced (confirmed dead) nodes, as a scheduler would
+"""The name of the folder, inside a lab's directory, with one file for each node that is drained (jobs must
+leave it) or fenced (confirmed dead). The lab writes these files as a scheduler would
 (docs/guides/failures.md).
 """
 _AGENT = ("-I", "-m", "cw_snapshot.cli", "agent")

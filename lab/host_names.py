@@ -14,8 +14,9 @@ _SET_HOST_NAMES = f'hostname "$1" && mount --no-mtab --bind "$2" {_HOSTS} && shi
 
 
 def hosts_file(plan: LabTopology, machine: str) -> str:
-    """Return the text of a node's /etc/hosts: every node at its first NIC, which jobs use, then the other
-    names in `machine`, the host's own file.
+    """Return the text of the /etc/hosts that a lab's nodes see. It maps each node's name to the address of
+    its first NIC, which jobs use. The other names are copied from `machine`, the text of the real machine's
+    /etc/hosts.
     """
     nodes = {node.name: node.nics[0].ipv4.ip for node in plan.members}
     lines = [f"{address} {name}" for name, address in nodes.items()]

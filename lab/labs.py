@@ -1,7 +1,8 @@
 """The labs on this machine: creating, removing and listing them.
 
-Records live in /run and, like the namespaces, vanish at reboot. A lab is identified by its name alone, so
-that another user of the machine, or the next run of a test that was killed, finds and removes it.
+Each lab is recorded in a file below /run, which vanishes at reboot, as its network namespaces do. A lab is
+identified by its name alone, so that another user of the machine, or the next run of a test that was killed,
+finds and removes it.
 """
 
 from __future__ import annotations
@@ -87,7 +88,9 @@ class Lab:
 
     plan: LabTopology
     folder: Path
-    """The lab's directory, mode 0700, with its record, certificates and the nodes' state directories."""
+    """The lab's directory, mode 0700. It holds `lab.json` (the lab's name, size and network), the TLS
+    certificates and the nodes' state directories.
+    """
 
     @property
     def name(self) -> str:
@@ -95,7 +98,9 @@ class Lab:
 
     @property
     def cluster_file(self) -> Path:
-        """The file that commands use to find the agents."""
+        """The path of the JSON file that tells cw-snapshot commands the addresses of the lab's agents, and
+        which TLS certificates to use.
+        """
         return self.folder / "cluster.json"
 
     def node(self, name: str) -> LabNode:
@@ -115,14 +120,15 @@ class Lab:
         network.connect(self.plan, self.node(node), on=False)
 
     def rejoin(self, node: str) -> None:
-        """Undo :meth:`isolate`."""
+        """Let a node's network traffic pass again, after :meth:`isolate` made the lab drop it."""
         self.require_power(node)
         network.connect(self.plan, self.node(node), on=True)
 
     def kill(self, node: str, *, confirmed: bool = True) -> None:
-        """Simulate a power loss: drop the node's traffic, kill its processes and delete its cache.
+        """Simulate a node's power loss: drop its network traffic, kill its processes and delete its agent's
+        cache of snapshot data.
 
-        :param confirmed: also report the node as fenced, as a scheduler would.
+        :param confirmed: also report the node as fenced (confirmed dead), as a scheduler would.
         """
         member = self.node(node)
         agents.killed_mark(self.folder, member).touch()
@@ -174,9 +180,9 @@ class Lab:
 def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
     """Create a lab, unless it is already up and intact. Return the lab, and whether it is new.
 
-    First removes the leftovers of a killed `up` or `down` of the same name.
+    First removes what an interrupted `up` or `down` left of a lab with the same name.
 
-    :raises LabDiffersError: it is up with another shape.
+    :raises LabDiffersError: the lab is already up, with another number of nodes or NICs.
     """
     from cw_snapshot.lab import certificates  # cryptography is slow to import
 
@@ -272,7 +278,9 @@ def _write(plan: LabTopology) -> None:
 
 
 def _read(name: str) -> Lab | None:
-    """Read a lab's record. Return None if it is missing or has another schema version."""
+    """Load the named lab from its `lab.json`. Return None if that file is missing, unreadable or has another
+    schema version.
+    """
     with suppress(OSError, ValueError):
         record: dict[str, Any] = json.loads((FOLDER / name / "lab.json").read_text())
         if record.pop("schema", None) == SCHEMA:

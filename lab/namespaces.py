@@ -48,7 +48,7 @@ def ip(*words: str) -> str:
 
 
 def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
-    """Run many `ip` commands in one process, in a namespace or in the current one.
+    """Run many `ip` commands in one process, in the named network namespace or else in the caller's own.
 
     :raises IpFailedError: at the first failure; earlier commands took effect.
     """
@@ -127,8 +127,8 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
 
 
 def stop_processes(name: str) -> None:
-    """Send SIGSTOP to every process in a namespace, so that none can record the death of another when they
-    are killed.
+    """Send SIGSTOP to every process in a network namespace, before all are killed to simulate a power loss.
+    Otherwise one of them could see another die and record that, which a real power loss never allows.
     """
     stopped: set[int] = set()
     while fresh := processes([name]).keys() - stopped:
@@ -139,11 +139,11 @@ def stop_processes(name: str) -> None:
 
 
 def kill_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:
-    """Kill everything that runs in these namespaces, and wait until it is gone.
+    """Kill every process in these network namespaces, and wait until all are gone.
 
     :param patience: how long killed processes may take to exit.
-    :param unnamed: inodes of further namespaces.
-    :raises NamespaceBusyError: some did not exit.
+    :param unnamed: the inodes of further network namespaces, whose names were deleted.
+    :raises NamespaceBusyError: some processes did not exit.
     """
     limit = time.monotonic() + patience.total_seconds()
     while left := processes(names, unnamed):

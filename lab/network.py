@@ -167,8 +167,8 @@ def repair(plan: LabTopology, node: LabNode, nic: str) -> None:
 
 
 def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
-    """Forward or silently drop the frames of all of a node's links, including management. Links without a
-    carrier are left as they are.
+    """Connect a lab's node to the network (`on`), or isolate it: the bridges then silently drop the Ethernet
+    frames of all its NICs, including the management NIC. Links without a carrier are left as they are.
     """
     now = links(plan)
     ports = [port for port in (*node.nics, node.management) if now[port.name] is not LinkState.CUT]
@@ -195,7 +195,9 @@ def _set_forwarding(plan: LabTopology, port: LabPort, *, on: bool) -> None:
 
 
 def links(plan: LabTopology) -> dict[str, LinkState]:
-    """Return the state of every port of the lab's switch, by port name."""
+    """Return whether each of the lab's virtual cables (veth pairs) is up, cut or silently dropping frames,
+    keyed by the name of its interface on the bridge's side.
+    """
     states = {}
     shown = namespaces.ip("-n", plan.switch, "-json", "-details", "link", "show", "type", "veth")
     for port in json.loads(shown or "[]"):

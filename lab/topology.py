@@ -68,8 +68,8 @@ class LabNode:
 
 @dataclass(frozen=True, slots=True)
 class LabTopology:
-    """The names and addresses of a lab of `nodes` nodes with `nics` NICs each. `block` selects its /16
-    network.
+    """The names and addresses of a lab of `nodes` nodes with `nics` NICs each. Its IPv4 addresses lie in
+    10.`block`.0.0/16.
     """
 
     name: str
@@ -144,16 +144,18 @@ def belongs_to_lab(namespace: str, lab: str) -> bool:
 
 
 def network(block: int) -> IPv4Network:
-    """Return the /16 network that a lab with this block number uses."""
+    """Return the IPv4 network 10.`block`.0.0/16, from which one lab takes all its IPv4 addresses."""
     return IPv4Network(f"10.{block}.0.0/16")
 
 
 def free_block(used: Iterable[IPv4Network], preferred: int = 0) -> int | None:
-    """Return the number of an address block that overlaps no used network, or None if there is none.
+    """Choose a new lab's network: return an N for which 10.N.0.0/16 overlaps no network in `used`, or None if
+    there is none.
 
-    :param used: addresses and routes of the host, blocks of other labs. A default route (0.0.0.0/0) reserves
-        nothing.
-    :param preferred: where to begin, so that labs that come up at the same time rarely collide.
+    :param used: the networks of the host's addresses and routes, and of other labs. A default route
+        (0.0.0.0/0) reserves nothing.
+    :param preferred: an offset at which the search begins, so that labs that come up at the same time rarely
+        choose the same N.
     """
     taken = [net for net in used if net.prefixlen > 0]
     for step in range(_BLOCKS):

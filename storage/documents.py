@@ -37,13 +37,17 @@ def parse_object(data: bytes) -> dict[str, Any]:
 
 
 def encode_with_checksum(document: Mapping[str, Any]) -> bytes:
-    """Encode `document` in canonical form, with a `checksum` field added."""
+    """Encode `document` as canonical JSON (ASCII, sorted keys, no spaces), with an added `checksum` field
+    that is the hash of the other fields.
+    """
     rest = {key: value for key, value in document.items() if key != "checksum"}
     return canonical({**rest, "checksum": blake3(canonical(rest)).hexdigest()})
 
 
 def verify_checksum(document: Mapping[str, Any], data: bytes) -> None:
-    """Raise ValueError unless `data`, which parsed to `document`, is canonical and has the right checksum."""
+    """Raise ValueError unless the JSON text `data` is in canonical form (ASCII, sorted keys, no spaces), and
+    its `checksum` field is the hash of its other fields. `document` is `data`, already parsed.
+    """
     if encode_with_checksum(document) != data:
         raise ValueError("its checksum does not match its content")
 

@@ -1,10 +1,11 @@
-"""What a caller provides: sources and sinks of pages, and the broker that assigns chunks.
+"""The interfaces that a caller of the storage package implements: `PageSource` supplies the pages to store,
+`PageSink` receives restored pages, and `ChunkBroker` decides which node stores each chunk.
 
-Everything stored is a *stream*: a named sparse range of pages addressed by byte offset. For a
-process the addresses are its virtual addresses; for a file they are file offsets, with the last
-page padded with zeros and the real size recorded beside the stream. A page is *data*, *ZERO*
-(present and all zero: it costs no storage but is recorded, because a restore may have to write
-zeros over something else) or *absent* (not listed at all).
+Everything stored is a *stream*: one file or one process's memory, as a named sparse range of pages addressed
+by byte offset. For a process the addresses are its virtual addresses; for a file they are file offsets, with
+the last page padded with zeros and the real size recorded beside the stream. A page is *data*, *ZERO*
+(present and all zero: it costs no storage but is recorded, because a restore may have to write zeros over
+something else) or *absent* (not listed at all).
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ class PageSource(Protocol):
     """
 
     def runs(self) -> Sequence[tuple[int, int]]:
-        """Return the ranges of pages that are present, as (start address, bytes).
+        """Return the ranges of pages that this file or process memory has to store, as (start address,
+        bytes).
 
-        Multiples of 4096, ascending, not overlapping. Called once, first. Runs that touch are
-        treated as one.
+        Both numbers are multiples of 4096. The ranges ascend and do not overlap; adjacent ones are treated as
+        one. Called once, before any page is read.
         """
         ...
 
@@ -77,7 +79,9 @@ class PageSink(Protocol):
 
 
 class Claim(Enum):
-    """A `ChunkBroker`'s answer to who stores a chunk."""
+    """The answer that a node gets during a take when it asks whether it must store a chunk: yes, no because
+    the repository has it, or no because it is already being stored.
+    """
 
     KNOWN = "known"
     """The repository already holds the chunk."""
@@ -90,16 +94,18 @@ class Claim(Enum):
 
 
 class ChunkBroker(Protocol):
-    """Decides who stores which chunk during one operation.
+    """Decides during one take which of the trees' writers stores each chunk, so that no chunk is stored
+    twice.
 
-    For every id, exactly one caller in the operation ever gets YOURS, and none does when the repository holds
-    the chunk. If the one that got YOURS fails, the operation fails: there is no commit, so nobody relies on
-    the missing chunk. A broker is made for one operation and not used again.
+    For every chunk id, exactly one caller gets the answer `Claim.YOURS` (store it), and none does if the
+    repository already holds the chunk. If that caller fails, the whole take fails: there is no commit, so
+    nobody relies on the missing chunk. A broker is made for one operation and not used again.
     """
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
-        """Decide who stores each chunk, and return one answer per id (32 bytes each), in order. Thread-safe.
+        """Return for each chunk id in `ids` (32 bytes each), in order, whether the caller must store that
+        chunk. Thread-safe.
 
-        `ids` may hold the same id twice: then at most the first of them is YOURS.
+        If `ids` holds the same id twice, at most the first gets the answer `Claim.YOURS` (store it).
         """
         ...

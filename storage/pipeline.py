@@ -1,8 +1,8 @@
 """Worker threads, queues and buffer pools that all stop at the first failure.
 
-Each operation has one `PipelineMonitor`. Once its `failure` is set, every wait of the operation, in any
-thread, ends at once with `StoppedError`. So no thread outlives the operation, and the first failure is the
-one that is reported.
+The threads of one piece of work, such as storing or reading a tree, share one `PipelineMonitor`, which
+records their first error. From then on, every wait in any of these threads ends at once with `StoppedError`.
+So no thread outlives the work, and the first error is the one that is reported.
 """
 
 from __future__ import annotations
@@ -21,21 +21,23 @@ U = TypeVar("U")
 
 
 class PipelineMonitor:
-    """The condition variable that an operation's threads share, and the operation's first failure."""
+    """What the threads of one piece of work, such as storing a tree, share so that all stop when one fails: a
+    condition variable, and the first error that any of them raised.
+    """
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
-        """The lock for all shared state of the operation. It is notified whenever an awaited condition may
-        have changed.
+        """The condition variable whose lock protects the queues, buffer pools and other state that the worker
+        threads share. It is notified whenever something that a thread waits for may have changed.
         """
         self.failure: BaseException | None = None
         self._reported = False
 
     def fail(self, error: BaseException, *, reported: bool = False) -> None:
-        """Record `error` as the operation's failure, which stops all its threads. An earlier failure is not
-        replaced.
+        """Record `error` as the reason to stop all threads that share this monitor, and wake them. An earlier
+        error is not replaced.
 
-        :param reported: the caller is about to raise `error` to the operation's caller itself.
+        :param reported: the calling thread raises `error` itself, so `check` must not raise it a second time.
         """
         with self.changed:
             if self.failure is None:
@@ -47,8 +49,8 @@ class PipelineMonitor:
         return self.failure is not None
 
     def check(self) -> None:
-        """If a thread of the operation has failed, raise: its error the first time, and after that a
-        `StoppedError` caused by it.
+        """Raise if one of the threads that share this monitor has failed. The first call raises that thread's
+        own error; later calls raise a `StoppedError` with that error as its cause.
         """
         with self.changed:
             failure, was_reported = self.failure, self._reported
@@ -61,9 +63,11 @@ class PipelineMonitor:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Wrap a public call of the operation, so that an error inside the call fails the whole operation.
+        """Wrap a block of the calling thread, so that an error in the block also stops all worker threads
+        that share this monitor.
 
-        Raises the first failure if nobody raised it yet, else a `StoppedError` with it as the cause.
+        If the block was only interrupted because a worker had failed, the worker's error is raised instead.
+        That happens once; later callers get a `StoppedError` with that error as its cause.
         """
         try:
             yield
@@ -84,8 +88,8 @@ class PipelineMonitor:
 
 
 class WorkQueue(Generic[T]):
-    """A multi-producer, multi-consumer queue. It is unbounded: the `BufferPool` of its items limits its
-    length.
+    """A multi-producer, multi-consumer queue between threads. It has no length limit of its own: producers
+    are held back by the limited number of buffers (`BufferPool`) that the queued items occupy.
     """
 
     def __init__(self, monitor: PipelineMonitor, items: Iterable[T] = ()) -> None:
@@ -128,8 +132,8 @@ class BufferPool(Generic[T]):
 
     @property
     def available(self) -> bool:
-        """Whether `take` would get a buffer without waiting. The caller must hold the lock
-        `PipelineMonitor.changed`.
+        """Whether the pool can hand out a buffer now, without waiting for one to be returned. The caller must
+        hold the lock `PipelineMonitor.changed`.
         """
         return bool(self._free) or self._made < self._limit
 
@@ -181,7 +185,9 @@ class WorkerPool(Generic[T]):
         threads: int,
         worker_init: Callable[[], None] | None = None,
     ) -> None:
-        """Start `threads` threads. Each calls `worker_init`, then `worker` to get its item handler."""
+        """Start `threads` threads. Each first calls `worker_init`, if given, and then calls `worker()` once.
+        That returns the function which this thread calls on every item that it gets from the queue `channel`.
+        """
         if threads < 1:  # nobody would do the work, and nobody would notice
             raise InternalError(what=f"{threads} threads can't do any work")
         self._monitor = monitor
@@ -250,11 +256,11 @@ def run_with_prefetch(
     threads: int,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
-    """Process `items` like `run_workers`, while `fetchers` more threads call `fetch` on the next items in
-    order.
+    """Process `items` in two stages: `fetchers` threads call `fetch` on each item, in order, and `threads`
+    other threads process the fetched results. Raise the first failure once all threads have exited.
 
-    Waiting for the store and computing thus overlap. At most one fetched result per thread exists at any
-    time.
+    Waiting for the store and computing thus overlap. To bound memory, there are never more fetched results
+    than threads in both stages together.
     """
     fetched: WorkQueue[U] = WorkQueue(monitor)
     room = BufferPool(monitor, object, fetchers + threads)

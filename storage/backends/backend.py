@@ -43,7 +43,9 @@ _PREFIX = re.compile(rf"(?:{_PART}/){{0,7}}", re.ASCII)
 
 
 def is_name(name: str) -> bool:
-    """Return whether `name` is a valid object name."""
+    """Return whether `name` is a valid name for an object in the store: a relative path whose components
+    consist of letters, digits, `.`, `_` and `-`, and begin with a letter or digit.
+    """
     return _NAME.fullmatch(name) is not None
 
 
@@ -54,7 +56,9 @@ def check_name(name: str) -> None:
 
 
 def check_prefix(prefix: str) -> None:
-    """Raise `InternalError` unless `prefix` is empty or consists of name parts that each end with `/`."""
+    """Raise `InternalError` unless `prefix` can be used to list a store's objects: it is empty, or a valid
+    object name followed by `/`, such as `packs/`.
+    """
     if not _PREFIX.fullmatch(prefix):
         raise InternalError(what=f"{prefix!r} is not a prefix of object names")
 
@@ -123,7 +127,7 @@ class Backend(ABC):
         """Remove the object. No error if it is not there."""
 
     def with_cancellation(self, stopped: Callable[[], bool]) -> Backend:
-        """Return a view of this store that stops retrying once `stopped()` is true.
+        """Return a backend for the same store that stops retrying failed requests once `stopped()` is true.
 
         A failed request then raises its error at once, so that an aborted operation ends quickly. `stopped`
         is called from several threads.
@@ -137,8 +141,8 @@ class Backend(ABC):
         return iter(())
 
     def clock(self) -> float | None:
-        """Return the store's current time, on the scale of `StoredObject.modified`, or None if it is
-        unavailable. This writes no object, because it must also work on a full store.
+        """Return the current time by the clock that stamps the store's objects, in seconds since 1970, or
+        None if that clock can't be read. This writes no object, because it must also work on a full store.
         """
         return None
 

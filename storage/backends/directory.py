@@ -1,12 +1,13 @@
 """A repository in a directory, on a local or a shared file system.
 
-Objects are files at their names below the root, mode 0600 in directories of mode 0700. A file
-is written under a temporary name, fsynced, and renamed (or linked, for put_if_absent) into
-place; then the directory is fsynced. Temporary files live in `.tmp`, which no object name can
-reach; those a crash left behind are swept when they are old.
+Each object is a file, with the object's name as its path below the repository's directory. Files have mode
+0600, and directories 0700. A file is written under a temporary name, fsynced, and renamed into place; then
+its directory is fsynced. Temporary files live in `.tmp`, which is not a valid object name; those that a crash
+left behind are deleted when they are old.
 
-Without hard links (BeeGFS before 7.4, many FUSE file systems), put_if_absent renames under a lock.
-Directories below the root are held by descriptor while they are used (see `safe_open.py`).
+`put_if_absent`, which must not replace a file, makes a hard link instead of renaming. Without hard links
+(BeeGFS before 7.4, many FUSE file systems), it renames under a lock. Subdirectories are held open by
+descriptor while they are used, so that nobody can swap one for a symbolic link (see `safe_open.py`).
 """
 
 from __future__ import annotations
@@ -145,7 +146,9 @@ class DirectoryBackend(Backend):
                     raise
 
     def clock(self) -> float | None:
-        """Touch the root and return its modification time. On a file server that is the server's clock."""
+        """Return the file system's current time, by touching the repository's directory and reading its
+        modification time. On a file server that is the server's clock.
+        """
         with self._translating_errors(""):
             os.utime(self._root)
             return self._root.stat().st_mtime
@@ -175,8 +178,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _staged_file(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
-        """Write and fsync `data` to a temporary file, and yield its path and the final path. On exit, remove
-        the temporary name and fsync the final directory.
+        """Write and fsync `data` to a temporary file. Yield its path and the path of the object `name`, so
+        that the caller can rename or link the one to the other. On exit, remove the temporary name and fsync
+        the object's directory.
         """
         check_name(name)
         self._check_root()
@@ -194,8 +198,9 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Lock out other writers, as far as the file system supports locks. The lock is released when its
-        process exits.
+        """Hold an flock on the repository's lock file, so that checking for an object and creating it are
+        atomic on a file system without hard links. If it has no locks either, go on unlocked. The kernel
+        releases the lock if this process dies.
         """
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         descriptor = os.open(self._root / _LOCK, flags, 0o600)
@@ -250,10 +255,10 @@ class DirectoryBackend(Backend):
 
     @contextmanager
     def _safe_path(self, name: str, *, make: bool = False) -> Iterator[Path]:
-        """Yield a path for `name` through open directory descriptors, so that nobody can swap a directory on
-        the way.
+        """Yield a path to the object `name` that leads through an open descriptor of its directory
+        (/proc/self/fd/N/…), so that nobody can replace a directory on the way with a symbolic link meanwhile.
 
-        :param make: durably create missing directories below the root.
+        :param make: create and fsync missing directories below the repository's own.
         """
         *folders, last = name.split("/")
         with ExitStack() as opened:
@@ -270,7 +275,9 @@ class DirectoryBackend(Backend):
             yield descriptor_path(descriptor) / last
 
     def _remove_stale(self, folder: Path, now: float) -> None:
-        """Remove stale temporary files. `now` is the store's own clock, not this machine's."""
+        """Remove the old temporary files that crashed writers left in `folder`. `now` is the current time by
+        the file system's clock, which may differ from this machine's.
+        """
         limit = now - self._stale_after.total_seconds()
         with suppress(OSError):  # cleanup must not fail a write
             for entry in os.scandir(folder):

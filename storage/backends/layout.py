@@ -23,7 +23,9 @@ be read. A user restores them by hand.
 PINS = "pins/"
 TRASH = "trash/"
 PROBES = "probes/"
-"""Prefix of short-lived objects that test the store's capabilities."""
+"""Name prefix of the short-lived objects that we write to test the store, for example to read its clock or to
+learn whether we may delete.
+"""
 BAD = "bad/"
 """Name prefix of the empty objects that mark a snapshot as bad: it could not be restored, or was found
 damaged.
@@ -73,7 +75,9 @@ def digest_of(name: str) -> str | None:
 
 
 def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
-    """Read a whole object. Raise `damaged` without reading if it is larger than `limit` bytes."""
+    """Read the whole object `name`. If it is larger than `limit` bytes, do not read it, and raise an error of
+    the class `damaged`.
+    """
     size = backend.head(name)
     if size is None:
         raise ObjectMissingError(name=name, store=backend.location)
@@ -83,7 +87,9 @@ def read_whole(backend: Backend, name: str, *, limit: int, damaged: type[Integri
 
 
 def read_verified(backend: Backend, name: str, *, limit: int, damaged: type[IntegrityError]) -> bytes:
-    """Read a whole object like `read_whole`, and raise `damaged` unless its hash matches its name."""
+    """Read the whole object `name`, whose name ends with the hash of its content. Raise an error of the class
+    `damaged` if the content has another hash, or is larger than `limit` bytes.
+    """
     data = read_whole(backend, name, limit=limit, damaged=damaged)
     if content_digest(data) != digest_of(name):
         raise damaged(name=name, what="its hash does not match its name")

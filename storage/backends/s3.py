@@ -1,12 +1,12 @@
 """The backend for a bucket on an S3 server, using boto3.
 
-Objects are whole: one request stores one, so nothing half-written can ever be seen, and no parts of uploads
-are left behind. `put_if_absent` is a PUT with `If-None-Match: *`; the repository detects servers that ignore
-the header (`capabilities.conditional_writes`).
+Each object is stored with a single PUT, never a multipart upload, so nothing half-written can be seen or left
+behind. `put_if_absent` is a PUT with `If-None-Match: *`. Some servers ignore that header; `repo init` tests
+for this, and records the result in the repository's config.
 
-Every request retries with randomized backoff while the store is unreachable or overloaded, for up to the
-address's `patience`. A store that has never answered gets only a short time: a wrong address is then more
-likely than an outage.
+Every request is retried with randomized backoff while the store is unreachable or overloaded, for as many
+seconds as the option `patience=` in the S3 address says. A store that has never answered gets only a short
+time: a wrong address is then more likely than an outage.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _ServerState:
-    """What we have learned about the S3 server. A backend shares it with the copies that `with_cancellation`
-    makes.
+    """What we have learned about the S3 server from its responses, such as which upload checksum it accepts.
+    All copies of one `S3Backend` share it, so that none has to find it out again.
     """
 
     uploader: S3Client
     checksum: str
-    """The checksum that uploads carry."""
+    """The kind of checksum that is sent with each upload to this S3 server, such as `crc32` or `md5`."""
     answers: bool = False
     """Whether the server has responded at least once."""
     writable: bool = False
@@ -193,10 +193,10 @@ class S3Backend(Backend):
         self._server.versioned = self._server.versioned or bool(answer.get("DeleteMarker"))
 
     def keeps_deleted(self) -> bool:
-        """Return whether the bucket has versioning.
+        """Return whether deleted objects keep using space, because the bucket has versioning.
 
-        The response to a delete shows that. Before the first delete we ask the bucket, which some credentials
-        may not do.
+        The response to a delete shows that. Before the first delete we ask for the bucket's versioning
+        setting, which some credentials are not permitted to read.
         """
         if self._server.versioned is not None:
             return self._server.versioned
@@ -213,11 +213,11 @@ class S3Backend(Backend):
     # --- requests ---------------------------------------------------------------------------
 
     def _negotiate_checksum(self) -> bool:
-        """Find an upload checksum that the server accepts, once, before the first write. Return whether this
-        call did the probing.
+        """Find a kind of upload checksum that the server accepts, by trial uploads before the first real
+        write. Return whether this call made those uploads, which happens only once.
 
-        Some servers refuse the newer ones (https://github.com/boto/boto3/issues/4409), and buckets with a
-        default retention refuse uploads without any.
+        Some servers refuse the newer kinds (https://github.com/boto/boto3/issues/4409), and buckets with a
+        default object-lock retention refuse uploads without a checksum.
         """
         with self._server.lock:
             if self._server.writable:

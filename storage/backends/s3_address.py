@@ -2,15 +2,15 @@
 
 Query options, each allowed once:
 
-`endpoint`      URL of the server; without it that of `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL` or the profile
-`region`        without it that of the usual chain, or `us-east-1`
-`path_style`    `true`: the bucket in the path, `false`: in the host name; without it `false` for AWS alone
-`ca`            file with the certificate authorities to trust; without it `AWS_CA_BUNDLE`, then the system's
-`checksum`      `auto` (what the server takes), `crc64nvme`, `crc32`, `off`
+`endpoint`      URL of the server; default: `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL` or the AWS profile's
+`region`        the bucket's region; default: from AWS's variables or profile, else `us-east-1`
+`path_style`    `true`: the bucket in the URL's path, `false`: in the host name; default: `false` only for AWS
+`ca`            file with the certificate authorities to trust; default: `AWS_CA_BUNDLE`, then the system's
+`checksum`      sent with each upload: `auto` (whichever the server accepts), `crc64nvme`, `crc32`, `off`
 `client`        `auto`, `boto3` or `obstore`: accepted, and has no effect
-`patience`      seconds that one request is retried while the store does not answer; 300 without it
+`patience`      seconds that one request is retried while the store does not answer; default: 300
 
-Keys are never in an address: it is printed, and shown by `ps`.
+Credentials are never part of an address, because addresses are printed, and shown by `ps`.
 """
 
 from __future__ import annotations

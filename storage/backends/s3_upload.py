@@ -1,8 +1,8 @@
-"""The body and the checksum of a PUT.
+"""The body and the checksum of an S3 PUT request, prepared so that boto3 does not copy the data.
 
-Left to itself, boto3 copies a pack once to get `bytes`, and over https several more times to frame it for a
-trailing checksum. A view of the buffer and a checksum in a header halve the CPU time
-(docs/reference/benchmarks.md).
+By default boto3 copies a pack once to get `bytes`. Over https it copies it several more times, to send the
+checksum after the body. Passing a view of the buffer, with the checksum in a header, halves the CPU time of
+an upload (docs/reference/benchmarks.md).
 """
 
 from __future__ import annotations

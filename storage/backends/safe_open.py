@@ -25,9 +25,10 @@ class StoreLinkError(StoreError):
 
 
 def open_in(folder: Path, name: str, flags: int) -> int:
-    """Open `name` in `folder`. Follow a symbolic link only if no other user can have created it.
+    """Open `name` in `folder`, and return its descriptor. Follow a symbolic link only if no other user can
+    have created it.
 
-    :param folder: a path from :func:`descriptor_path`.
+    :param folder: the /proc path of an open directory, from :func:`descriptor_path`.
     :raises StoreLinkError, OSError: the name can't be opened.
     """
     path = folder / name

@@ -12,14 +12,16 @@ from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import UnsupportedUrlError
 
 _ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare")
-"""Name prefixes that a new repository's folder may already contain: those of a new file system or an
-interrupted init.
+"""Prefixes of the file names that a directory may already contain when a repository is created in it: hidden
+files, `lost+found`, and what an interrupted `repo init` leaves. Any other file makes `repo init` refuse.
 """
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 
 
 def _has_other_files(folder: Path) -> bool:
-    """Return whether a folder holds files that do not belong to a repository."""
+    """Return whether `folder` is not a repository yet and holds unrelated files, so that none should be
+    created in it.
+    """
     if not folder.is_dir() or (folder / layout.CONFIG).exists():
         return False
     return any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())

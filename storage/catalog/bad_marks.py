@@ -46,11 +46,11 @@ def bad_snapshots(repository: Repository, job: str | None = None) -> set[Snapsho
 
 
 def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> None:
-    """Mark the packs that `problems` report as damaged for deletion, so that later takes store their chunks
-    again.
+    """Mark for deletion every pack that the errors in `problems` report as damaged, so that later takes store
+    its chunks again instead of reusing them.
 
-    A prune copies their intact chunks. It deletes the packs once no snapshot needs the rest, because the
-    snapshot is gone or a later take stored the same chunks again.
+    A prune copies the intact chunks of such a pack to a new one. It deletes the pack once no snapshot needs
+    the damaged chunks from it: either those snapshots are gone, or a later take stored the same chunks again.
     """
     damaged = {
         digest

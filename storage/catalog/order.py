@@ -1,8 +1,10 @@
 """Ordering the snapshots of a job as they were taken. Pure.
 
-Clocks are unreliable: they get set back, and they differ between machines. So each take records the job's
-existing snapshots (`Commit.before`). Two snapshots may not list each other, if an older version took one or
-they were copied from different repositories. Then the incarnation decides, and after it the time.
+Clocks are unreliable: they get set back, and they differ between machines. So each commit lists the job's
+snapshots that already existed (`Commit.before`), and is ordered after them. Sometimes neither of two
+snapshots lists the other, because an older cw-snapshot took one or they were copied from different
+repositories. Then the one with the higher incarnation is newer, and within one incarnation the one with the
+later time.
 """
 
 from __future__ import annotations
@@ -60,9 +62,11 @@ def _order_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
 
 
 def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
-    """Return a substitute for an unreadable commit, so that its snapshot can still be ordered.
+    """Return a substitute for the unreadable commit of the snapshot `damaged`, so that this snapshot can
+    still be ordered among `known`, the job's readable commits.
 
-    The snapshot counts as newer than every snapshot that recorded its predecessors without listing it.
+    A commit lists the job's snapshots that already existed. So `damaged` counts as newer than every known
+    commit whose list is not empty and lacks it.
     """
     # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
     time = snapshot_time(damaged.snapshot).replace(microsecond=999_999)
@@ -72,11 +76,12 @@ def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
 
 
 def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
-    """Return a snapshot that may be newer than the last of `ordered` (one job's snapshots, oldest first), or
-    None.
+    """Return a snapshot that may really be the job's newest although it is not the last of `ordered` (one
+    job's snapshots, oldest first), or None.
 
-    That is one with a later time which the last snapshot's commit does not list as a predecessor. An older
-    cw-snapshot creates such snapshots, with incarnation 0, for a job that was restarted on another machine.
+    Such a snapshot has a later time than the last one, and the last one's commit does not list it as already
+    existing. This happens when an older cw-snapshot takes a job that was restarted on another machine: it
+    records incarnation 0, which sorts the snapshot too early.
     """
     if not ordered:
         return None
@@ -99,7 +104,9 @@ def timeline(ordered: Iterable[Commit]) -> list[Commit]:
 
 
 def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
-    """Return one message for each snapshot whose time is in the future or before that of its predecessor."""
+    """Return a warning about wrong clocks for each snapshot that is dated in the future, or dated earlier
+    than the job's previous snapshot.
+    """
     commits = list(ordered)
     notes = []
     for before, commit in pairwise([None, *commits]):

@@ -28,12 +28,13 @@ _Cluster = TypeVar("_Cluster", bound=OwnerFields)
 
 class OwnedSummary(TypedDict, Generic[_Local, _Cluster], total=False):
     """The fields of a commit's summary (the coordinator's JSON about the take) that say who owns the
-    snapshot. The repository reads no others; the coordinator declares the rest.
+    snapshot. The storage package reads only these; the types of the summary's other fields are declared in
+    the coordinator package.
     """
 
     owner: str
-    """The snapshot's owner, if its job runs in containers. For other jobs the owner is in the job's record,
-    which the summary includes.
+    """The snapshot's owner, `uid:N` or `kubernetes:NAMESPACE`. Only set if the job runs in containers; for
+    other jobs the owner is read from the copy of the job's record in the same commit.
     """
     job: _Local | None
     """A copy of the job's record from the state directory, for a job on one machine. None for a tree that
@@ -55,7 +56,9 @@ def of_account(user: str) -> str | None:
 
 
 def of_user(user: str) -> str:
-    """Return the owner of a job that was started with `run --user USER`."""
+    """Return the owner string `uid:N` of a job that was started with `run --user USER`. It is root's if
+    `user` is empty or unknown on this machine.
+    """
     return (user and of_account(user)) or ROOT
 
 

@@ -11,7 +11,9 @@ from cw_snapshot.storage.format.commit import SnapshotRef, is_snapshot_id
 
 
 def list_pins(repository: Repository) -> set[SnapshotRef]:
-    """Return all pinned snapshots, including deleted ones whose pin remains."""
+    """Return all snapshots that are pinned (protected from deletion). A pin is an object of its own, so the
+    result may include snapshots that no longer exist.
+    """
     refs = set()
     for found in repository.backend.list(layout.PINS):
         _, job, *rest = found.name.split("/")
@@ -25,15 +27,15 @@ def is_pinned(repository: Repository, ref: SnapshotRef) -> bool:
 
 
 def pin(repository: Repository, ref: SnapshotRef) -> None:
-    """Pin a snapshot; no error if it is already pinned."""
+    """Protect a snapshot from deletion by retention rules and `rm`; no error if it is already protected."""
     repository.backend.put(pin_name(ref), b"")
 
 
 def unpin(repository: Repository, ref: SnapshotRef) -> None:
-    """Remove the pin; no error if there is none."""
+    """Remove a snapshot's protection from deletion (its pin); no error if it has none."""
     repository.backend.delete(pin_name(ref))
 
 
 def pin_name(ref: SnapshotRef) -> str:
-    """Return the name of the object that pins a snapshot."""
+    """Return the name of the empty object whose existence protects a snapshot from deletion."""
     return f"{layout.PINS}{ref.job}/{ref.snapshot}"

@@ -75,7 +75,9 @@ class Repository:
         self.backend = backend
         self.config = config
         self.opened_by = opened_by
-        """The id of the key that unlocked the repository, or None."""
+        """The id of the stored key that the user's passphrase or key file unlocked. None if the repository is
+        not encrypted, or was opened with its master key directly.
+        """
         self.cipher = RepositoryCipher(config.repository_id, config.master)
         """Encrypts and decrypts the repository's objects; changes nothing if the repository is not
         encrypted.
@@ -84,8 +86,9 @@ class Repository:
         """Called with the error of each damaged object that does not stop the operation."""
         self.deleting: Callable[[SnapshotRef], AbstractContextManager[dict[str, Any]]]
         self.deleting = lambda _: nullcontext({})
-        """A hook for the audit log: called with a snapshot, it returns the context manager in which that
-        snapshot is deleted. That yields the log's record, whose `outcome` the deleter may set.
+        """A hook through which the deletion of snapshots enters the audit trail. Each deletion runs inside
+        `with deleting(snapshot) as record:`. `record` is the audit entry, a dict, in which the deleting code
+        may set `outcome`.
         """
 
     @classmethod
@@ -97,11 +100,13 @@ class Repository:
         keys: Sequence[WrappingSecret] = (),
         effort: Argon2Cost | None = None,
     ) -> Repository:
-        """Create a repository in an empty store, with a new random id and key.
+        """Create a repository in an empty store, with a new random id and a random key for hashing chunks.
 
-        :param keys: each opens the repository, which is encrypted; without any it is not.
+        :param keys: the passphrases or key files, each of which will open the repository. If there are none,
+            the repository is not encrypted.
         :param effort: the cost of hashing a passphrase.
-        :raises RepositoryExistsError: there is one, or there are packs of one without a config.
+        :raises RepositoryExistsError: the store already holds a repository, or the packs of one that lost its
+            config.
         """
         if backend.head(layout.CONFIG) is not None:
             raise RepositoryExistsError(store=backend.location, what="it has a config")
@@ -127,13 +132,14 @@ class Repository:
     def open(cls, where: str | Path | Backend, keys: Sequence[Secret] = ()) -> Repository:
         """Open the repository at a URL or in a backend.
 
-        :param keys: one of them must open it if it is encrypted.
-        :raises RepositoryNotFoundError: there is none.
+        :param keys: secrets, such as passphrases or key files. If the repository is encrypted, one must open
+            it.
+        :raises RepositoryNotFoundError: there is no repository.
         :raises KeyNeededError, WrongKeyError: it is encrypted, and `keys` don't open it.
-        :raises NotEncryptedError: it is not, although keys were given. Anyone who can write to the store
-            could have replaced it, to receive the next snapshots in the clear.
-        :raises UnsupportedFormatError: a newer version made it.
-        :raises ConfigDamagedError: its config can't be trusted.
+        :raises NotEncryptedError: it is not encrypted, although keys were given. Anyone who can write to the
+            store could have replaced the repository, to receive the next snapshots in the clear.
+        :raises UnsupportedFormatError: a newer cw-snapshot created it.
+        :raises ConfigDamagedError: its config object is damaged.
         """
         backend = where if isinstance(where, Backend) else open_backend(where)
         if backend.head(layout.CONFIG) is None:
@@ -201,9 +207,11 @@ class Repository:
         return tuple(ref.snapshot for ref in before)
 
     def add_commit(self, commit: Commit) -> bool:
-        """Create the commit object of a snapshot that already has an id, such as one from another repository.
+        """Create the commit object of a snapshot that already has an id, such as one copied from another
+        repository. Return False, and change nothing, if this repository already has a snapshot of that job
+        and id.
 
-        Like `commit`, call it last. False if there is a snapshot of that job and id.
+        Call it last, when all of the snapshot's data is stored.
         """
         return self._create(commit.ref.name, encode_commit(commit, self.cipher))
 
@@ -241,7 +249,9 @@ class Repository:
         return _ordered([*own, *damaged]) if own or not known else []
 
     def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
-        """Return the readable commits under a job id, and placeholders for the damaged ones."""
+        """Return the commits of all snapshots with this job id: the readable ones, and for each damaged one a
+        substitute that lets its snapshot be ordered among the others.
+        """
         refs = self.list_snapshots(job)
         found = self._read_each(refs)
         known = [commit for commit in found if isinstance(commit, Commit)]
@@ -377,17 +387,17 @@ class Repository:
     def load_index(
         self, on_damage: OnDamage | None = None, trash: Iterable[TrashEntry] | None = None
     ) -> ChunkIndex:
-        """Load all index objects into one `ChunkIndex`, and compare it with the packs that exist.
+        """Return a `ChunkIndex`, which says in which pack each chunk is, built from all stored index objects.
 
-        A take does not rely on a pack that is missing, has the wrong size or is marked for deletion: it
-        stores those chunks again.
+        It notes the packs that are missing, have the wrong size or are marked for deletion. A take does not
+        reuse their chunks, but stores them again.
 
-        The content of a damaged index object is read from the packs' footers. Its chunks can be restored, but
-        no take relies on them. `repo verify` reports the damage, and a prune refuses to run until it is
-        repaired.
+        If an index object is damaged, the packs that no other one lists are read instead: each ends with a
+        list of its own chunks. Those chunks can be restored, but no take reuses them. `repo verify` reports
+        the damage, and a prune refuses to run until it is repaired.
 
         :param on_damage: called with the error of each damaged index object, instead of `warn`.
-        :param trash: the trash entries to apply; None reads all of them.
+        :param trash: the lists of objects marked for deletion to go by; if None, all are read from the store.
         :raises UnsupportedFormatError: a newer version wrote an index object, and there is no `on_damage`.
         """
         loaded = boot_clock()
@@ -415,8 +425,9 @@ class Repository:
         return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
 
     def _read_indexes(self, on_damage: OnDamage) -> dict[str, IndexedPack]:
-        """Read all index objects and return their packs, even if prunes and takes replace index objects
-        meanwhile.
+        """Read all index objects, and return each pack that they describe, with its list of chunks, by
+        digest. Prunes and takes may replace index objects meanwhile, so the listing is repeated until none
+        was missed.
         """
 
         def read(digest: str) -> list[IndexedPack] | IntegrityError:
@@ -483,7 +494,9 @@ def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:
 
 
 def _supports_conditional_writes(backend: Backend) -> bool:
-    """Test whether a second put_if_absent fails; some servers ignore the condition."""
+    """Return whether the store refuses a `put_if_absent` of an object that exists, by trying one. Some S3
+    servers ignore the condition and overwrite the object.
+    """
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     honoured = backend.put_if_absent(name, b"1") and not backend.put_if_absent(name, b"2")
     with suppress(StoreNotPermittedError):  # append-only keys: a prune with other keys cleans up

@@ -1,9 +1,9 @@
 """Retention: deciding which snapshots to keep, by restic's rules, separately for each job id and owner. Pure.
 
-A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one; while there
-are fewer such days, also the oldest snapshot of all, so that a job's history is as long as it can be. A
-snapshot stays if any rule keeps it. Whatever the rules say, the newest good snapshot of a job stays,
-and so does every one that is pinned.
+A rule such as `daily=7` keeps the newest snapshot of each of the last seven days that have one. While there
+are fewer such days, it also keeps the job's oldest snapshot, so that the history is as long as it can be. A
+snapshot stays if any rule keeps it. Whatever the rules say, a job's newest snapshot that is not marked as bad
+stays, and so does every one that a user has pinned (protected from deletion).
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ class RetentionDecision:
 
     ref: SnapshotRef
     reasons: tuple[str, ...]
-    """Why the snapshot is kept: `pinned`, `newest`, or the names of rules. If empty, it is deleted."""
+    """Why the snapshot is kept: `pinned` (a user protected it), `newest` (of its job), or the names of the
+    retention rules that keep it, such as `daily`. If empty, it is deleted.
+    """
 
     @property
     def stays(self) -> bool:

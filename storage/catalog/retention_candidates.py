@@ -20,9 +20,10 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 def load_candidates(
     repository: Repository, refs: Sequence[SnapshotRef], damaged: Callable[[IntegrityError], None]
 ) -> list[RetentionCandidate]:
-    """Load those of `refs` that still exist, grouped by job id and owner, each group from oldest to newest.
+    """Return what the retention rules need to know about each snapshot in `refs` that still exists. The
+    result is grouped by job id and owner, each group from oldest to newest.
 
-    :param damaged: called for a commit that can't be read; if it returns, that snapshot is left out.
+    :param damaged: called for a commit that can't be read; unless it raises, that snapshot is left out.
     """
     pinned, bad = list_pins(repository), bad_snapshots(repository)
     commits, problems = repository.read_commits(refs)

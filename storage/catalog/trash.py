@@ -47,8 +47,9 @@ nearly full. The entry then stays below 4 KiB.
 """
 
 SHORTEST_GRACE = timedelta(hours=1)
-"""The minimum time between marking an object for deletion and deleting it, unless nobody else uses the
-repository. Takes rely on this, since they can't know how long a given prune waits.
+"""The shortest time that a prune may wait between marking an object for deletion and deleting it, unless
+nobody else uses the repository. A take can't know how long a given prune waits, so it counts on the chunks
+that it reuses to exist for only this long.
 """
 
 
@@ -58,17 +59,20 @@ def boot_clock() -> float:
 
 
 def trusted_seconds() -> float:
-    """Return for how long one may rely on a reading of which objects are marked for deletion: three quarters
-    of the shortest time between marking and deleting. The rest allows for clocks with one-second resolution
-    and for responses in flight.
+    """Return for how many seconds a pack is sure to exist after we saw that it was not marked for deletion.
+
+    A prune waits at least `SHORTEST_GRACE` between marking a pack and deleting it, and this is three quarters
+    of that time. The last quarter allows for clocks with one-second resolution and for responses in flight.
     """
     return SHORTEST_GRACE.total_seconds() * 3 / 4
 
 
 def store_clock(backend: Backend) -> float:
-    """Return the store's current time, read from a probe object that this call writes.
+    """Return the current time by the store's clock: write a small temporary object, and read its modification
+    time.
 
-    :raises StoreFullError: there is no room for the probe, and the store has no other clock.
+    :raises StoreFullError: there is no room for that object, and the store's clock can't be read in another
+        way.
     """
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     try:
@@ -127,8 +131,8 @@ def read_trash(backend: Backend, cipher: RepositoryCipher, known: Collection[str
     """Read all trash entries (the lists of objects that prunes have marked for deletion), except those whose
     names are in `known`.
 
-    An unreadable entry is listed with its `damage`. It must not block takes or restores. It deletes nothing,
-    because no prune can read it either.
+    An unreadable entry is returned with its error in the field `damage`, not raised, because it must not
+    block takes or restores. Such an entry causes no deletion, since no prune can read it either.
     """
     entries = []
     for found in backend.list(layout.TRASH):

@@ -47,18 +47,22 @@ def derive_key(secret: bytes, salt: bytes, purpose: str) -> bytes:
 
 
 class PackCipher:
-    """Encrypts and decrypts the chunks and the footer of one pack, each bound to its offset."""
+    """Encrypts and decrypts the chunks of one pack, and the list of chunks at its end. The nonce of each is
+    its offset in the pack, so data that was moved to another offset fails to decrypt.
+    """
 
     def __init__(self, master: bytes | None, salt: bytes) -> None:
         self.salt = salt
-        """The pack's salt; empty if the pack is not encrypted."""
+        """The random bytes from which, with the repository's master key, this pack's key is derived. Empty if
+        the pack is not encrypted.
+        """
         self.overhead = TAG_SIZE if salt else 0
         """Bytes that encryption adds to each chunk and to the footer."""
         self._cipher = AESGCM(derive_key(master, salt, "pack")) if master and salt else None
 
     def encrypt(self, part: Bytes, offset: int, target: memoryview) -> None:
-        """Encrypt a chunk or footer into `target`, which must be `overhead` bytes longer and must not overlap
-        `part`.
+        """Encrypt `part`, a chunk or the pack's list of chunks, into the buffer `target`. `target` must be
+        longer than `part` by the authentication tag (`overhead` bytes), and must not overlap it.
         """
         if self._cipher is None:
             target[:] = part
@@ -102,7 +106,9 @@ class PackCipher:
 
 
 class RepositoryCipher:
-    """Encrypts and decrypts the whole objects of one repository, and creates the cipher for each pack."""
+    """Encrypts and decrypts the objects of one repository that are read in one piece, such as manifests and
+    commits. For a pack, whose chunks are encrypted one by one, it creates a `PackCipher`.
+    """
 
     def __init__(self, repository_id: str, master: bytes | None = None) -> None:
         """:param master: the repository's key, `KEY_SIZE` bytes; None for one without encryption."""

@@ -1,4 +1,6 @@
-"""The keys of one encrypted repository: finding the matching one, adding and removing."""
+"""The stored keys of one encrypted repository, each a copy of its master key encrypted with one passphrase or
+key file: finding the one that a user's secret opens, and adding and removing them.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +102,9 @@ class Keyring:
     def add(
         self, master: bytes, secret: WrappingSecret, label: str = "", effort: Argon2Cost | None = None
     ) -> str:
-        """Let `secret` open the repository too. Returns the new key's id."""
+        """Let the passphrase or key file `secret` open the repository too, by storing a copy of the master
+        key that is encrypted with it. Returns the id of this new stored key.
+        """
         key_id, data = wrap_key(master, secret, self._repository_id, label, effort)
         self._put(layout.key_name(key_id), data)
         return key_id

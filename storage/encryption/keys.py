@@ -27,7 +27,9 @@ from cw_snapshot.storage.errors import KeyDamagedError, UnsupportedFormatError
 
 SCHEMA = "cw-snapshot/key/1"
 MAX_KEY_OBJECT = 64 << 10
-"""Largest key object that a reader accepts, in bytes."""
+"""The largest size in bytes that a reader accepts for an object below `keys/`, which holds an encrypted copy
+of the repository's master key.
+"""
 ID_SIZE = 8
 MIN_KEY_FILE_SIZE = 32
 """Minimum size of a key file, in bytes."""
@@ -66,7 +68,9 @@ class KeyFile:
 
 @dataclass(frozen=True)
 class MasterKey:
-    """The repository's own key, as the coordinator hands it to agents."""
+    """A repository's master key, from which the keys of all its objects are derived. The coordinator hands it
+    to agents, so that they open the repository without a passphrase or key file.
+    """
 
     key: bytes = field(repr=False)
 
@@ -204,7 +208,7 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
 
 
 def _associated_data(document: dict[str, Any]) -> bytes:
-    """Return the fields that are authenticated with the wrapped key, so that any change to them is
-    detected.
+    """Return AES-GCM's associated data for a stored key: all fields of its JSON `document` except the
+    encrypted master key and the checksum. If one of them is changed, the master key fails to decrypt.
     """
     return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})

@@ -1,15 +1,16 @@
-"""Byte planes: a chunk of numbers, rearranged so that the n-th bytes of all numbers lie together.
+"""Byte planes: a chunk of numbers, rearranged so that the n-th bytes of all numbers lie together, as plane n.
 
-Floating-point numbers of a tensor have similar exponents and random fractions. Byte by byte a compressor sees
-little of that; the plane of the highest bytes shrinks to less than half. The other planes are stored as they
-are, so most bytes of a tensor are only copied, in both directions.
+The floating-point numbers of a tensor have similar exponents and random fractions. While these bytes are
+interleaved, a compressor gains little. The plane of the highest bytes, which hold the exponents, shrinks to
+less than half. The other planes are stored uncompressed, so a take and a restore only copy most bytes of a
+tensor.
 
-A frame is, for words of 2 or 4 bytes:
+A chunk of numbers of 2 or 4 bytes is stored as:
 
     sizes    stored bytes of each plane, 4 bytes each, the plane of the lowest bytes first
     planes   one after the other: zstd if shorter than the plane, else raw
 
-storage_c/decode.c turns it back into the chunk.
+storage_c/decode.c turns this back into the chunk.
 """
 
 from __future__ import annotations
@@ -48,10 +49,11 @@ def split(data: Bytes, width: int, room: NDArray[np.uint8] | None = None) -> Pla
 
 def join(lower: Planes, highest: Bytes, target: memoryview) -> memoryview:
     """Write a chunk's byte planes (plane n holds the n-th byte of every number) to the beginning of `target`
-    as they are stored: their sizes, then the planes. Return a view of what was written.
+    in their stored form: a header with their sizes, then the planes. Return a view of what was written.
 
     :param lower: all planes but that of the highest bytes, uncompressed.
-    :param highest: the plane of the highest bytes, compressed by more bytes than the sizes take.
+    :param highest: the plane of the highest bytes, compressed. Compression must have saved more bytes than
+        the header needs, so that the result is shorter than the chunk.
     """
     sizes = _SIZES[len(lower) + 1]
     sizes.pack_into(target, 0, *map(len, lower), len(highest))

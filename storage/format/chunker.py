@@ -1,17 +1,18 @@
 """Content-defined chunking: finding where chunks begin and end. Pure.
 
-A chunk is a run of consecutive data pages. It ends
+A chunk is a run of consecutive pages, none of which is all zero. It ends
 
-- after a page whose hash (its "mix") has log2(average / 4096) zero bits,
+- after a page whose hash has log2(average chunk size / 4096) zero bits,
 - at a gap between addresses,
-- before a ZERO page,
+- before an all-zero page,
 - at the maximum size.
 
-The mix is made of a few sampled words of the page, so it depends on the page's content and on
-nothing else: the same pages give the same chunks in another process, at other addresses. After
-a difference, or after a cut at the maximum, the chunks agree again at the next cut by content.
-The last chunk of a call stays *open* when nothing has ended it: its pages come first in the
-next call, so the cuts don't depend on how the source was sliced into calls.
+The hash is made of a few sampled words of the page, so it depends on the page's content and on nothing else:
+the same pages give the same chunks in another process, at other addresses. Where two memories differ, or a
+chunk was cut at the maximum size, their chunks agree again from the next boundary that the hash decides.
+
+Pages arrive one buffer at a time. If nothing has ended a buffer's last chunk, its pages come first in the
+next buffer, so the boundaries don't depend on the buffers' size.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ class ChunkerParams:
     maximum: int = 1 << 20
     """Largest chunk size in bytes: whole pages, from `average` to `MAX_CHUNK_SIZE`."""
     seed: int = 0
-    """The 64-bit seed of the page hash that decides where chunks end. It keeps chunk lengths from revealing
-    anything to somebody without the repository's config.
+    """The 64-bit seed of the page hash that decides where chunks end. Without it, which only the repository's
+    config holds, nobody can compute the chunk lengths of known data and so recognize that data in the store.
     """
 
     def __post_init__(self) -> None:
@@ -75,8 +76,8 @@ class ChunkBoundaries:
     a chunk.
     """
     open_from: int
-    """The index of the first page of the last chunk, if that chunk is unfinished and continues in the next
-    read. Otherwise the number of pages.
+    """The position, within one buffer of pages, of the first page of an unfinished last chunk, which
+    continues in the next buffer. If no chunk is unfinished, the number of pages in the buffer.
     """
 
 

@@ -41,11 +41,13 @@ _LITERALS, _COMPRESSED = 1002, 1
 """ZSTD_c_literalCompressionMode and ZSTD_ps_enable (zstd.h), which Python has no names for."""
 
 SAMPLE_BYTES = 4 << 10
-"""Size of the sample from the middle of a chunk that decides the chunk's codec."""
+"""Size in bytes of the sample from the middle of a chunk that is compressed on trial, to choose how to
+compress the whole chunk.
+"""
 
 _NON_NUMERIC_RATIO = 0.6
-"""A sample that zstd compresses to this ratio or less is text, code or a table, not floating-point
-numbers.
+"""The compressed size, as a share of the raw size, up to which a sample of a chunk counts as text, code or a
+table. Floating-point numbers never shrink that much, so such a chunk gets plain zstd, not a codec for floats.
 """
 
 _RATIO_TOLERANCE = 0.02
@@ -89,7 +91,10 @@ class Compressor:
         """
         self._planes = self._room.reshape(1, 0)
         self._before = Codec.RAW, 1.0
-        """The previous chunk's codec, and the size of its compressed part as a share of the chunk."""
+        """The codec of the previously compressed chunk, and the size of the compressor's output as a share of
+        that chunk's size. The next chunk is often part of the same tensor, so this codec is tried on it
+        first.
+        """
 
     def compress(
         self, data: memoryview, effort: CompressionEffort = CompressionEffort.USUAL
@@ -124,9 +129,10 @@ class Compressor:
         return self._exponents(self._planes[-1].data)
 
     def _resembles_previous(self, codec: Codec, share: float, data: memoryview, packed: Bytes) -> bool:
-        """Return whether the previous chunk's codec suits this chunk too, so that no sampling is needed.
+        """Return whether the previous chunk's codec suits this chunk too, so that the other codecs need not
+        be tried on a sample of it.
 
-        :param share: the previous chunk's compression ratio.
+        :param share: the previous chunk's compressed size divided by its raw size.
         :param packed: this chunk, compressed with that codec.
         """
         left = len(packed) / len(data)
@@ -236,9 +242,10 @@ class Decompressor:
 
 
 def decompress_exact(zstd: zstandard.ZstdDecompressor, frame: Bytes, raw_size: int) -> bytes:
-    """Decompress one whole zstd frame of exactly `raw_size` bytes, or raise ValueError.
+    """Decompress one whole zstd frame to exactly `raw_size` bytes, or raise ValueError.
 
-    The size in the frame's header is compared first, because zstandard allocates what it says.
+    The size that the frame's header claims is checked first: the zstandard library allocates that much, so a
+    damaged header could exhaust memory.
     """
     try:
         claimed = zstandard.frame_content_size(frame)

@@ -61,7 +61,9 @@ class NodeManifest:
 
     @property
     def ref(self) -> ManifestRef:
-        """The reference with which a `TreeReader` opens this manifest."""
+        """The digest and size of this node's manifest, as the `ManifestRef` that a `TreeReader` needs to load
+        it.
+        """
         return ManifestRef(self.digest, self.size)
 
 
@@ -81,10 +83,12 @@ class Commit:
     is.
     """
     name: str | None = None
-    """A label the user gave."""
+    """The optional name that the user gave the snapshot, by which commands can find it."""
     before: tuple[str, ...] = ()
-    """Ids of the job's snapshots that existed at this commit (the newest, if many). They are older, whatever
-    the clocks say. Also empty if an older version wrote the commit."""
+    """Ids of the job's snapshots that already existed when this one was committed; only the newest, if there
+    were many. They count as older than this one, whatever the clocks say. Empty for a job's first snapshot,
+    and in commits that an older cw-snapshot wrote.
+    """
     summary: Mapping[str, Any] = field(default_factory=dict)
     """JSON that the committer records about the take, such as timings and sizes. The commit format does not
     interpret it.

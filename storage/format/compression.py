@@ -1,5 +1,5 @@
-"""The compression setting of a take. Every command imports this module with the settings, so it must stay
-light.
+"""The compression setting of a take. Every cw-snapshot command imports this module at its start, so it must
+import nothing slow.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ class Compression(StrEnum):
     SMALL = "small"
 
     def effort(self, *, uploads_wait: bool) -> CompressionEffort:
-        """Return the effort to spend on the next chunks.
+        """Return how hard to compress the next chunks under this setting.
 
-        :param uploads_wait: full packs wait for the store, so there is spare CPU time.
+        :param uploads_wait: whether full packs are queued for upload. The store is then the bottleneck, so
+            `auto` spends the idle CPU time on compressing harder.
         """
         if self is Compression.FAST:
             return CompressionEffort.LEAST

@@ -1,7 +1,7 @@
 """The config object: a repository's id, and its parameters for chunking and hashing.
 
-Without a key, only the id of an encrypted repository is readable. The parameters would let others test
-whether it holds pages that they know.
+In an encrypted repository, all of it but the id is encrypted. Somebody who knew the parameters could compute
+the chunks of pages that they know, and test whether the repository holds them.
 """
 
 from __future__ import annotations

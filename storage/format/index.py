@@ -45,8 +45,9 @@ _ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
 
 _KIND = "index"
 _INTERIM = 0xFFFF_FFFF
-"""The value of the `mark` field in an index object's record of a pack, if the take that wrote the pack was
-still running when the record was written.
+"""The flag value by which an index object says that a pack was indexed while the take that wrote it was still
+running. A prune then spares the pack for longer, since that take may still commit. It is stored in the `mark`
+field of the pack's record.
 """
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
@@ -140,18 +141,22 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
 
 
 def _version_and_record(cipher: RepositoryCipher) -> tuple[int, np.dtype[np.void]]:
-    """Return the format version and the dtype of a pack's record. Both depend on whether the repository is
-    encrypted.
+    """Return the format version of an index object, and the numpy dtype of its record for each pack. In an
+    encrypted repository both differ, because the record also holds the pack's salt.
     """
     return (ENCRYPTED_VERSION, _ENCRYPTED_PACK) if cipher.encrypts else (VERSION, _PACK)
 
 
 @dataclass(frozen=True)
 class ChunkLocations:
-    """Where chunks are stored; arrays of equal length, one row per chunk asked for."""
+    """Where some chunks are stored: the pack, offset, sizes and codec of each, as parallel arrays with one
+    element for each chunk that was looked up.
+    """
 
     pack: NDArray[np.uint32]
-    """The position of each chunk's pack in `ChunkIndex.packs`."""
+    """For each chunk, the pack that holds it, as a position in the index's list of packs
+    (`ChunkIndex.packs`).
+    """
     offset: NDArray[np.uint32]
     stored: NDArray[np.uint32]
     raw: NDArray[np.uint32]
@@ -160,11 +165,12 @@ class ChunkLocations:
 
 
 class ChunkIndex:
-    """All chunks of a repository, sorted by id, in 49 bytes per chunk. Immutable, and so thread-safe.
+    """An in-memory table of where each chunk of a repository is stored, sorted by chunk id. It uses 49 bytes
+    of memory per chunk. Immutable, and so thread-safe.
 
-    A pack is *live*, *marked* or *lost*. New snapshots may rely on live packs only. A pack that is marked for
-    deletion stays readable until a prune deletes it, but a take stores its chunks again. A lost pack is
-    missing.
+    A pack is *live*, *marked* or *lost*. New snapshots may reuse the chunks of live packs only. A pack that
+    is marked for deletion stays readable until a prune deletes it, but a take stores its chunks again. A lost
+    pack is missing from the store, or has the wrong size.
     """
 
     def __init__(
@@ -176,13 +182,14 @@ class ChunkIndex:
         *,
         complete: bool = False,
     ) -> None:
-        """Build the index of `packs`.
+        """Build the table of where each chunk is stored, from `packs` and their lists of chunks.
 
-        :param lost: digests of the packs that are missing.
+        :param lost: digests of the packs that are missing or have the wrong size.
         :param marked: digests of the packs that are marked for deletion.
-        :param loaded: when loading began, by `trash.boot_clock`; if not given, long ago.
+        :param loaded: when reading the stored index began, in seconds since boot; by default, long ago. The
+            older that is, the more a take must check again before it commits.
         :param complete: the repository has no other packs, so a chunk that is missing here does not exist.
-        :raises IndexDamagedError: the ids collide too often to be real hashes.
+        :raises IndexDamagedError: the chunk ids collide too often to be real hashes.
         """
         # Live packs come first, and the sort is stable: of several copies of a chunk the most
         # reliable one is found first.
@@ -263,7 +270,9 @@ class ChunkIndex:
         return present
 
     def locations(self, rows: NDArray[np.int64]) -> ChunkLocations:
-        """Return where the chunks of these rows are stored. The rows come from `find`, and none may be -1."""
+        """Return the pack, offset, sizes and codec of the chunks in these rows of the index. The rows come
+        from `find`, and none may be -1 (not found).
+        """
         return ChunkLocations(
             pack=self._pack[rows],
             offset=self._offset[rows],
@@ -310,8 +319,8 @@ class ChunkIndex:
         return pack >= self._first_lost
 
     def is_live(self, pack: int) -> bool:
-        """Return whether the pack at this position of `self.packs` is neither marked for deletion
-        nor lost.
+        """Return whether a new snapshot may reuse the chunks of the pack at this position of `self.packs`: it
+        exists with the right size, and is not marked for deletion.
         """
         return pack < self._first_not_live
 

@@ -38,9 +38,12 @@ MAX_HEADER_SIZE = 64 << 20
 """The largest JSON header of a manifest that a reader accepts, in bytes."""
 PAYLOAD_ALLOWANCE = 4 << 20
 MAX_RATIO = 256
-"""The highest compression ratio that a reader accepts in a manifest, so that a small object can't fill its
-memory: a manifest may decompress to `PAYLOAD_ALLOWANCE` bytes plus `MAX_RATIO` times its size. With blocks of
-1 KiB, which need 4 bytes each, zstd never exceeds this ratio.
+"""The highest compression ratio that a reader accepts in a manifest, so that a small hostile object can't
+fill the reader's memory. A manifest may decompress to this many times its stored size, plus a fixed
+`PAYLOAD_ALLOWANCE`.
+
+A writer can always stay within the limit by using zstd blocks of 1 KiB, since each block takes at least 4
+bytes.
 """
 ZSTD_LEVEL = 3
 _SHORTEST_WINDOW = zstandard.ZstdCompressionParameters.from_level(ZSTD_LEVEL, window_log=10)
@@ -55,8 +58,9 @@ chunk.
 
 EXTENT = np.dtype([("start", "<u8"), ("pages", "<u4"), ("chunk", "<u4")])
 Extents = NDArray[np.void]
-"""An array of runs of pages, with dtype `EXTENT`: the first page's address, the number of pages, and the
-chunk's number.
+"""An array of a manifest's runs of consecutive pages, with dtype `EXTENT`. Each has its first page's address,
+its number of pages, and the position of its chunk in the manifest's list of chunks (`ZERO` for all-zero
+pages).
 """
 
 _KIND = "manifest"
@@ -97,10 +101,12 @@ class Manifest:
 
 @dataclass(frozen=True)
 class ManifestRef:
-    """A reference to a stored manifest."""
+    """What is needed to load one tree's manifest from the store: its digest and size. It also names the index
+    object that was written with the manifest.
+    """
 
     digest: str
-    """The digest in the object's name: 64 hexadecimal digits."""
+    """The hash of the stored manifest, 64 hexadecimal digits. The manifest object is named after it."""
     size: int
     """The size of the manifest object in bytes."""
     index: str | None = None

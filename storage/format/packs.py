@@ -42,7 +42,7 @@ _ENTRY = struct.Struct("<32sQIIB7x")
 _TRAILER = struct.Struct("<QII32s8s")
 
 HEADER_SIZE = _HEADER.size
-"""Size of a pack's header in bytes, without the salt."""
+"""Size of a pack's header in bytes, not counting the encryption salt that follows it in an encrypted pack."""
 ENTRY_SIZE = _ENTRY.size
 TRAILER_SIZE = _TRAILER.size
 
@@ -71,8 +71,8 @@ class Footer:
     """The pack's encryption salt; empty if it is not encrypted."""
 
     def check(self, size: int, name: str, damaged: type[IntegrityError]) -> None:
-        """Raise `damaged` unless the listed chunks exactly fill the data area of a pack of `size` bytes,
-        without gap or overlap.
+        """Raise an error of the class `damaged` unless the chunks that this footer lists exactly fill the
+        data area of a pack of `size` bytes, without gap or overlap.
         """
         overhead = TAG_SIZE if self.salt else 0
         first = HEADER_SIZE + len(self.salt)
@@ -99,13 +99,17 @@ class Frame:
 
 
 def pack_capacity(target: int, max_chunk: int, max_entries: int) -> int:
-    """Return the buffer size for a pack that may exceed `target` bytes by one chunk."""
+    """Return the size in bytes of a buffer in which one pack can be built. A pack is closed only once it has
+    reached `target` bytes, so there must be room for one more chunk, and for the list of chunks at its end.
+    """
     tags_and_salt = SALT_SIZE + (max_entries + 1) * TAG_SIZE
     return HEADER_SIZE + target + max_chunk + max_entries * ENTRY_SIZE + TRAILER_SIZE + tags_and_salt
 
 
 class PackBuilder:
-    """Builds one pack in a buffer of `pack_capacity` bytes. Only `fill` is thread-safe."""
+    """Builds one pack in a memory buffer: `reserve` assigns each compressed chunk its place, `fill` copies it
+    there, and `finish` ends the pack. Only `fill` is thread-safe.
+    """
 
     def __init__(self, buffer: memoryview, cipher: PackCipher, *, target: int, max_entries: int) -> None:
         self._buffer = buffer
@@ -155,10 +159,11 @@ class PackBuilder:
 
     def finish(self) -> tuple[str, memoryview]:
         """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the
-        pack's digest and a view of the whole pack. Call it once, after all chunks are copied in.
+        pack's digest, the hash that names it, and a view of the whole pack. Call it once, after all chunks
+        are copied in.
 
-        The digest covers all but the chunks' data: the footer has each chunk's hash, which is compared
-        whenever the chunk is read.
+        The digest leaves out the chunks' data. It need not cover that: the footer has each chunk's hash,
+        which is checked whenever the chunk is read.
         """
         end = self._fill + len(self._footer) + self._cipher.overhead
         footer = self._buffer[self._fill : end]

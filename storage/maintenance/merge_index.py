@@ -1,8 +1,10 @@
-"""Merging small index objects, and rewriting those that name deleted packs.
+"""Merging small index objects (the stored lists of which pack holds which chunks), and rewriting those that
+name deleted packs.
 
-Every reader reads every index object. A merge deletes one only after writing all its content to another, so
-each pack is always in at least one. Readers list again if one vanishes. Each new object has a unique name,
-even for identical content: otherwise two merges could each delete what the other relies on.
+Every take and restore reads all index objects, so there should be few. A merge deletes one only after writing
+all its content to another, so each pack is always in at least one. A reader that finds one gone lists them
+again. Each new object has a unique name, even for identical content: otherwise two concurrent merges could
+each delete an object that the other has just written.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ SMALL_INDEX_SIZE = 4 << 20
 MAX_SMALL_INDEXES = 16
 """Small index objects are merged only when there are more than this many."""
 MAX_MERGED_ENTRIES = 500_000
-"""The number of chunks at which a merged index object is full: 28 MB."""
+"""The number of chunks at which a prune that merges small objects of the chunk index starts another merged
+object. An index object of that many chunks has 28 MB.
+"""
 
 
 @dataclass(frozen=True)

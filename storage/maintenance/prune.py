@@ -1,15 +1,18 @@
-"""Freeing unneeded data, concurrently with takes, restores and other prunes.
+"""Pruning: deleting the data that no snapshot needs, concurrently with takes, restores and other prunes.
+
+Data is first only marked for deletion, by naming it in a stored list (a trash entry). A later prune deletes
+it after a grace period, in which running takes can finish. The steps of one prune:
 
     scan       read the store's time, the trash, all commits, manifests and indexes; list the packs
     rules      delete the commits of snapshots that the retention rules expire
-    delete     delete what an earlier run marked, if its grace period is over and nothing needs it
-    mark       name what nothing needs now in a new trash entry, for a later run to delete
-    repack     copy the needed chunks out of packs that are mostly garbage, and mark those packs too
+    delete     delete what an earlier prune marked, if its grace period is over and nothing needs it
+    mark       name what nothing needs now in a new trash entry
+    repack     copy the needed chunks out of packs with too much unneeded data, and mark those packs too
     merge      merge small index objects
 
 A store may be too full to accept a single byte, so we delete what we can before writing anything.
 
-There are no locks: docs/internals/repository.md says why nothing is lost. May be killed at any
+There are no locks: docs/internals/repository.md says why nothing is lost. A prune may be killed at any
 instant and run again.
 """
 
@@ -54,8 +57,9 @@ GRACE = timedelta(days=1)
 _DELETERS = 8
 """Number of threads that delete objects. They mostly wait for the store."""
 _REPACK_BATCH = 256
-"""The number of packs, up to 8 GiB, whose needed chunks a prune copies to new packs before it marks the old
-ones for deletion.
+"""How many partly unneeded packs (together up to 8 GiB) a prune handles at a time: it copies their needed
+chunks to new packs, and then marks them for deletion. A prune that is killed loses only the work on one such
+batch.
 """
 
 
@@ -68,8 +72,9 @@ class PruneOptions:
     most_unused: float = 0.1
     """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
     alone: bool = False
-    """Whether nobody else uses the repository. Objects that earlier prunes marked for deletion then need not
-    be kept for as long as those prunes promised.
+    """Whether the user promises that nothing else uses the repository during the prune. The waiting time
+    between marking objects for deletion and deleting them may then be as short as zero, also for objects that
+    earlier prunes marked.
     """
     dry_run: bool = False
     """Only report; write nothing."""
@@ -77,7 +82,9 @@ class PruneOptions:
 
     @property
     def at_once(self) -> bool:
-        """Whether unneeded objects are deleted immediately, without being marked first."""
+        """Whether this prune deletes unneeded objects immediately, instead of marking them for a later prune
+        to delete. True if nothing else uses the repository and the waiting time (`grace`) is zero.
+        """
         return self.alone and not self.grace
 
 
@@ -100,8 +107,8 @@ class PruneResult:
     """The number of packs that this run marked for deletion."""
     marked_bytes: int = 0
     interrupted: bool = False
-    """Whether deleting stopped early, because another prune marked packs for deletion that this one expected
-    to keep the needed chunks. The next prune deletes the rest.
+    """Whether this prune stopped deleting early. It deletes a pack only if the needed chunks are also in
+    other packs, and a concurrent prune may have marked those for deletion. The next prune deletes the rest.
     """
     full: StoreFullError | None = None
     """The error, if the store was too full to finish marking objects for deletion or copying chunks to new
@@ -120,12 +127,14 @@ def prune(
     sizes: WriterSizes | None = None,
     log: Callable[[str], None] = lambda _: None,
 ) -> PruneResult:
-    """Apply the retention rules, if there are any, and free space.
+    """Delete the snapshots that the retention rules expire, if there are rules, and free the space of data
+    that no snapshot needs.
 
     :param log: called with a human-readable description of the next step.
     :raises PruneRefusedError: something that snapshots need is damaged or missing; nothing was deleted.
-    :raises NoRoomToPruneError: the store is full, and stays so.
-    :raises UsageError: the grace is shorter than writers rely on.
+    :raises NoRoomToPruneError: the store is full, and the prune could free nothing.
+    :raises UsageError: `options.grace`, the wait between marking data for deletion and deleting it, is too
+        short to be safe for running takes.
     """
     if options.grace < trash.SHORTEST_GRACE and not options.alone:
         shortest = trash.SHORTEST_GRACE.total_seconds()
@@ -137,8 +146,9 @@ def prune(
 
 @dataclass
 class RepositoryScan:
-    """What a prune has read of a repository before it decides what to delete. All of it was read at or after
-    the time at which the scan began.
+    """What a prune has read of a repository before it decides what to delete: the packs, the chunk index, the
+    marks for deletion, and which chunks and manifests the snapshots need. None of it was read before the
+    scan's recorded start time.
     """
 
     began: float
@@ -149,7 +159,7 @@ class RepositoryScan:
     decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
     packs: dict[str, StoredObject]
-    """The existing packs, by digest."""
+    """The size and modification time of each pack in the store, keyed by the pack's digest."""
     index: ChunkIndex
     needed: ChunkMask
     """For each chunk in the repository's index, whether a snapshot that is kept needs it."""
@@ -172,13 +182,14 @@ def scan_repository(
     log: Callable[[str], None],
     clock: Callable[[], float],
 ) -> RepositoryScan:
-    """Read what a prune needs to know: the deletion marks, commits, manifests and chunk index, and the list
-    of packs.
+    """Read what a prune needs to know: the marks for deletion, the commits, manifests and chunk index, and
+    the list of packs.
 
-    The order matters: the store's time is read before the commits are listed. Whatever may be deleted at that
-    time was marked so long ago that every take that relied on it has committed, and so is in the listing.
+    The store's time must be read before the commits are listed. A prune deletes only data that was marked for
+    deletion long before that time. Every take that reused such data has committed by then, so its snapshot is
+    in the listing, and the data is seen to be needed.
 
-    :param job: whose snapshots the retention rules are for; None for all.
+    :param job: the job whose snapshots the retention rules apply to; None for all jobs.
     :param clock: returns the store's time.
     :raises PruneRefusedError: something that a kept snapshot needs can't be read.
     """
@@ -305,7 +316,12 @@ class _PruneRun:
         return scan
 
     def _clock(self) -> float:
-        """Return the store's time, or a substitute if it is not needed or the store can't be written to."""
+        """Return the time against which this prune measures the age of objects: normally the store's clock.
+
+        Reading that clock needs a write, so a dry run uses this machine's clock, and on a full store the time
+        of the newest object is used. A prune that deletes without waiting gets infinity, so that everything
+        is old enough.
+        """
         if self._options.at_once:
             return math.inf
         if self._options.dry_run:
@@ -414,11 +430,11 @@ class _PruneRun:
         return gone
 
     def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
-        """Return whether `holders`, the packs that this prune expects to keep the needed chunks, are still
-        not marked for deletion.
+        """Return whether this prune may go on deleting: no concurrent prune has marked one of `holders` for
+        deletion, which are the digests of the packs that hold the chunks that snapshots need.
 
-        Only another prune can have marked them, and they then stay for at least `trash.SHORTEST_GRACE`. So it
-        is enough to check from time to time.
+        A pack that gets marked still exists for at least `trash.SHORTEST_GRACE`, so the marks are read again
+        only from time to time, not at each call.
         """
         with self._lock:
             if (
@@ -480,8 +496,8 @@ class _PruneRun:
         return [digest for digest in digests if digest is not None and digest not in known]
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Delete old objects left by tests of the store, and the objects that pin a snapshot or mark it as
-        bad if that snapshot no longer exists.
+        """Delete two kinds of leftover objects: old temporary ones that were written to probe the store, and
+        the markers (protected from deletion, or bad) of snapshots that no longer exist.
         """
         strays = [probe.name for probe in self._older_than_grace(scan, layout.PROBES)]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
@@ -497,8 +513,8 @@ class _PruneRun:
                 self._backend.delete(name)
 
     def _older_than_grace(self, scan: RepositoryScan, prefix: str) -> list[StoredObject]:
-        """List the objects below `prefix` that are older than the grace period, and so belong to no running
-        take.
+        """List the objects below `prefix` that are too old to belong to a running take: older than `grace`,
+        the time that this prune allows a take to last.
         """
         limit = scan.now - self._options.grace.total_seconds()
         return [found for found in self._backend.list(prefix) if found.modified <= limit]

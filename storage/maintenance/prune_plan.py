@@ -1,9 +1,12 @@
 """Deciding what a prune does with each pack. Pure.
 
-A pack that no snapshot needs is marked for deletion. A mostly unneeded pack is repacked, then marked. A mark
-is never taken back, because another prune may be about to delete the pack: if a snapshot needs chunks that
-only a marked pack has, they are copied to a new one. A later run deletes the pack once its grace period is
-over and none of it is needed. If nobody else uses the repository, marking can be skipped.
+A pack that no snapshot needs is marked for deletion. If more than a set share of a pack is unneeded, its
+needed chunks are copied to a new pack, and then it is marked too. A later prune deletes a marked pack once a
+waiting time (the grace period) is over and none of it is needed. If nobody else uses the repository, packs
+can be deleted without marking and waiting.
+
+A mark is never taken back, because another prune may be about to delete the pack. If a snapshot needs chunks
+that only a marked pack has, they are copied to a new one.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ class PackState(Enum):
     LIVE = "live"
     MARKED = "marked"
     DUE = "due"
-    """The pack is marked for deletion, and its grace period is over."""
+    """The pack was marked for deletion so long ago that no running take can still rely on it. It may be
+    deleted now, unless a snapshot needs it.
+    """
 
 
 @dataclass(frozen=True)
@@ -41,8 +46,8 @@ class PackInfo:
     counts for only one, preferably one that is not marked for deletion.
     """
     interim: bool = False
-    """Whether the pack is in the chunk index only provisionally, because the take that wrote it still runs or
-    has died.
+    """Whether the pack was entered in the chunk index by a take that has not finished: it still runs, or has
+    died. That take may yet commit a snapshot that needs the pack, so a prune spares it for longer.
     """
 
 
@@ -53,8 +58,9 @@ class PruneLimits:
     snapshot.
     """
     settled: float
-    """The age in seconds from which a prune may treat chunks of an indexed pack as unneeded, since the take
-    that wrote it has most likely committed. If it has not, chunks are copied in vain, but nothing is lost.
+    """How old, in seconds, a pack that its take has finished indexing must be before a prune acts on its
+    unneeded chunks. A younger pack is left alone, because the take may be about to commit a snapshot that
+    needs them. If a take commits later still, the prune's work is wasted, but nothing is lost.
     """
     most_unused: float
     """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
@@ -75,7 +81,9 @@ class PrunePlan:
     marked.
     """
     waiting: list[PackInfo] = field(default_factory=list)
-    """Packs that an earlier run marked for deletion, and whose grace period is not over."""
+    """Packs that an earlier prune marked for deletion too recently to delete them yet: a running take may
+    still rely on them.
+    """
     fresh_bytes: int = 0
     """Size of chunks that no snapshot needs, in packs so new that a take may still rely on them."""
 

@@ -25,12 +25,14 @@ class RebuildResult:
 
 
 def rebuild_index(repository: Repository) -> RebuildResult:
-    """Index every pack that no intact index object names, then delete the damaged index objects.
+    """Repair the index that says in which pack each chunk is: write a new index object for all packs that no
+    intact one lists, then delete the damaged index objects.
 
-    Intact index objects stay. May be interrupted and repeated, and may run beside a take: at worst
-    a pack is indexed twice.
+    Intact index objects stay. May be interrupted and repeated, and may run beside a take: at worst a pack is
+    indexed twice.
 
-    :raises UnsupportedFormatError: a newer version has written one, which this version can't rebuild.
+    :raises UnsupportedFormatError: a newer cw-snapshot has written an index object, which this version can't
+        rebuild.
     """
     indexed: dict[str, int] = {}
     damaged = []

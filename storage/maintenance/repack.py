@@ -1,4 +1,6 @@
-"""Repacking: copying the needed chunks out of packs that are mostly garbage."""
+"""Repacking: copying the chunks that snapshots still need into new packs, so that a prune can delete the old,
+partly unneeded packs.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +29,15 @@ class RepackResult:
     """Which packs had their needed chunks copied to new packs, and what could not be copied."""
 
     packs: frozenset[str]
-    """Digests of the packs whose needed, intact chunks all have a new durable, indexed copy."""
+    """Digests of the old packs that may now be marked for deletion: all their intact chunks that snapshots
+    need were copied to new packs, which are stored and indexed.
+    """
     stored_bytes: int
     """Bytes of the new packs."""
     problems: tuple[IntegrityError, ...]
-    """Damaged chunks, which were not copied, and packs that are gone."""
+    """The errors for what could not be copied to new packs: damaged chunks, and old packs that are missing or
+    unreadable.
+    """
 
 
 def repack(
@@ -43,9 +49,10 @@ def repack(
     threads: int,
     sizes: WriterSizes | None = None,
 ) -> RepackResult:
-    """Copy the `needed` chunks of `packs`, in their order, into new packs, and index these.
+    """Copy the chunks that snapshots still need out of `packs` into new packs, in their stored order, and
+    write an index object for the new packs. `needed` has one flag for each chunk of `index`.
 
-    Every chunk is verified on its way.
+    Every copied chunk is verified against its hash.
     """
     if not packs:
         return RepackResult(frozenset(), 0, ())

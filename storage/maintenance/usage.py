@@ -1,7 +1,8 @@
-"""Finding which chunks of the index each snapshot needs.
+"""Finding which chunks of the repository each snapshot needs.
 
-A set of chunks is a mask over the rows of a `ChunkIndex`, one byte per row. If a chunk has several copies,
-only the most reliable one counts as needed.
+A set of chunks is a boolean array with one element for each stored chunk in the `ChunkIndex`. If a chunk is
+in several packs, only one copy counts as needed, preferably one in a pack that is neither missing nor marked
+for deletion.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ class SnapshotUsage:
     """The size of all pages in the snapshot, including zero pages."""
     zero_bytes: int
     problems: tuple[IntegrityError, ...]
-    """The errors of the snapshot's damaged or missing manifests and chunks, which the sizes exclude."""
+    """The errors for those of the snapshot's manifests and chunks that are damaged or missing. If there are
+    any, the snapshot's measured sizes are incomplete.
+    """
 
 
 def scan_usage(

@@ -96,7 +96,7 @@ def _concerns_index(problem: IntegrityError) -> bool:
 
 def is_loss(problem: IntegrityError) -> bool:
     """Return whether this problem damages a snapshot beyond repair. Other problems may go away with another
-    version, a healthy disk or a rebuilt index.
+    version of cw-snapshot, a healthy disk or a rebuilt chunk index.
     """
     if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
         return True
@@ -160,8 +160,8 @@ class Verification:
         self._manifests = self._packs = self._chunks = 0
         self.chunks_read = self.bytes_read = 0
         self.unreadable: dict[int, bool] = {}
-        """For every chunk that could not be read back, by its `ChunkTable.number`: whether it is lost for
-        good.
+        """The chunks that could not be read back. The key is the chunk's position in the list of ids that is
+        being verified (`ChunkTable.number`), and the value says whether the chunk is lost for good.
         """
 
     def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
@@ -198,8 +198,8 @@ class Verification:
         )
 
     def check_manifests(self, commit: Commit, index: ChunkIndex) -> ChunkTable:
-        """Check that the repository's index lists every chunk that the commit's manifests need. Returns those
-        that it lists.
+        """Check that the repository's index lists every chunk that the commit's manifests need, and record a
+        problem if not. Returns the needed chunks that the index does list.
         """
         ids = [np.zeros((0, 4), np.uint64)]
         rows = [np.zeros(0, np.int64)]

@@ -21,7 +21,9 @@ from cw_snapshot.storage.pages import Bytes, page_buffer
 from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, chunk_table, plan_reads
 
 BATCH_BYTES = 2 << 20
-"""The most bytes of chunks that are decoded together, unless a single chunk is larger."""
+"""The most bytes of chunks, measured uncompressed, that one thread decrypts, decompresses and verifies at a
+time. A single larger chunk is processed alone.
+"""
 
 
 def read_stored(backend: Backend, index: ChunkIndex, read: PackRead) -> Bytes:
@@ -41,7 +43,9 @@ class DecodedChunks:
 
 
 class ChunkFetcher:
-    """Fetches, decrypts, decompresses and verifies the chunks of a `ChunkTable`. Use one per thread."""
+    """Fetches chunks from their packs, and decrypts, decompresses and verifies them. A `ChunkTable` lists the
+    chunks to read and where each is stored. Use one fetcher per thread.
+    """
 
     def __init__(
         self,
@@ -89,11 +93,11 @@ class ChunkFetcher:
         """Fetch one byte range of a pack (`read`), and yield its chunks several at a time, each decompressed
         and verified against its id.
 
-        The next batch reuses the memory, unless `into` has room for all of them.
-
         :param on_damage: called for each damaged chunk, which is skipped unless it has an intact copy.
             Without this callback, damage to a chunk that has no intact copy is raised.
-        :param stored: the result of an earlier `read_stored`, if any.
+        :param stored: the bytes of that range, if the caller has already fetched them (`read_stored`).
+        :param into: a buffer with room for all the decompressed chunks. Without it, each yielded group of
+            chunks overwrites the previous one.
         """
         data = memoryview(read_stored(self._backend, self._index, read) if stored is None else stored)
         pack = self._cipher.for_pack(self._index.pack_salts[read.pack])
@@ -122,7 +126,10 @@ class ChunkFetcher:
             first, before = last, before + bounds[-1]
 
     def _read_other_copy(self, row: int, place: memoryview) -> bool:
-        """Fill `place` with an intact copy of a damaged chunk, if there is one."""
+        """Look for an intact copy of the damaged chunk in this `row` of the table of chunks to read, in
+        another pack or in a replica of its pack. Write it to the buffer `place`, and return whether there was
+        one.
+        """
         chunk = self._table.ids[row : row + 1]
         for at in self._index.copies(chunk):
             table = chunk_table(chunk, np.zeros(1, np.int64), at[None], self._index)

@@ -1,8 +1,8 @@
 """Comparing the pages of two snapshots of one repository by their chunks. Pure; no page is read.
 
-Two pages are known to be equal when they are at the same place of the same chunk. Whole chunks are compared:
-when one page of a chunk has changed, all its pages count as changed, on average 128 KiB for one of 4 KiB. So
-pages reported as equal are equal, and the changed size is an upper bound.
+Two pages are known to be equal when they are at the same offset in the same chunk. So when one page of a
+chunk has changed, all its pages count as changed: a change to one 4 KiB page is counted as 128 KiB on
+average. Pages reported as equal are equal, and the changed size is an upper bound.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ class PageSpans:
     snapshots (`number_chunks`).
     """
     base: Numbers
-    """For each range, the address in pages at which its chunk begins; 0 for zero pages, which are
-    all equal.
+    """For each range of pages, the address (counted in pages) at which the chunk that holds it begins. Two
+    snapshots have the same page at an address only if both the chunk and this value agree. It is 0 for
+    all-zero pages, which are equal anywhere.
     """
 
     @property
@@ -70,7 +71,9 @@ class ChunkDiff:
 
 
 def number_chunks(ids: list[Ids]) -> list[Numbers]:
-    """Number the chunks of several manifests so that equal chunks get equal numbers."""
+    """Replace the chunk ids of several manifests by small integers, so that equal chunks get equal integers
+    across all of them. Takes one array of ids for each manifest, and returns one array of integers for each.
+    """
     _, numbers = unique_ids(np.concatenate([np.zeros((0, 4), np.uint64), *ids]))
     return np.split(numbers, np.cumsum([len(own) for own in ids])[:-1]) if ids else []
 
@@ -88,8 +91,9 @@ def spans(extents: Extents, numbers: Numbers) -> PageSpans:
 
 
 def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
-    """Translate ranges of pages from offsets in a stored file to memory addresses. The file holds the pages
-    of the memory ranges `places`, (address, bytes), in order from offset 0.
+    """Translate ranges of pages from offsets in a stored file to the memory addresses that they were dumped
+    from. The file holds the pages of the memory ranges `places`, each (address, bytes), back to back from
+    offset 0.
     """
     address, size = _in_pages(places)
     offset = np.cumsum(size) - size

@@ -88,18 +88,23 @@ class Prefetcher:
                 self._monitor.changed.notify_all()
 
     def wait(self) -> None:
-        """Wait until everything is decoded, or the memory limit is reached."""
+        """Wait until prefetching has ended: all chunks that fit in its memory limit are read and
+        decompressed, or it was stopped.
+        """
         self._thread.join()
 
     def cancel(self) -> None:
-        """Stop and free the memory. Waits only briefly, because the store may hang. Idempotent."""
+        """Stop prefetching, and free the chunks read so far. Waits only briefly for the reading threads,
+        because a request to the store may hang. Idempotent.
+        """
         self._monitor.fail(StoppedError(what="prefetching was cancelled"))
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
         self._decoded = {}
 
     def hand_over(self, table: ChunkTable) -> dict[PackRead, list[DecodedChunks]]:
-        """Stop prefetching and return the chunks decoded so far. Return none of them if `table`, the chunks
-        that the restore now wants, differs from what was to be prefetched.
+        """Stop prefetching, and return the chunks decompressed so far, keyed by the read of a pack that
+        fetched them. The result is empty if `table`, the chunks that the restore now wants, differs from the
+        chunks that were to be prefetched.
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         self.wait()

@@ -1,8 +1,7 @@
 """Planning a restore's reads: which byte ranges of which packs to fetch, and where each chunk goes. Pure.
 
-Chunks are sorted by pack and offset, and neighbours are read together, so that a restore reads
-packs from front to back in large pieces and decompresses each chunk once, however many streams
-want it.
+Chunks are sorted by pack and offset, and neighbours are read together. So a restore reads packs from front to
+back in large pieces, and decompresses each chunk once, however many files or processes contain it.
 """
 
 from __future__ import annotations
@@ -35,14 +34,16 @@ class ChunkTable:
 
     ids: Ids
     pack: NDArray[np.uint32]
-    """The position of each chunk's pack in `ChunkIndex.packs`."""
+    """For each chunk to read, the pack that holds it, as a position in the index's list of packs
+    (`ChunkIndex.packs`).
+    """
     offset: NDArray[np.uint32]
     stored: NDArray[np.uint32]
     raw: NDArray[np.uint32]
     codec: NDArray[np.uint8]
     number: NDArray[np.int64]
-    """For each chunk, its position in the list of ids from which the table was built, such as a
-    manifest's.
+    """For each chunk to read, its position in the caller's original list of chunk ids, such as a manifest's.
+    The table itself is sorted by pack and offset, so this leads back to the caller's order.
     """
 
     def __len__(self) -> int:
@@ -70,8 +71,8 @@ class ChunkDestinations:
 
     bounds: NDArray[np.int64]
     sink: NDArray[np.int64]
-    """For each write of a chunk, the file or process memory that receives it, as a position among those being
-    restored.
+    """For each write of a restored chunk, which file or process memory receives it, as an index into the list
+    of files and process memories that are being restored.
     """
     start: NDArray[np.uint64]
     """For each write of a chunk, the memory address or file offset at which it goes."""
@@ -87,8 +88,11 @@ class ZeroRun:
 def chunk_table(
     ids: Ids, numbers: NDArray[np.int64], rows: NDArray[np.int64], index: ChunkIndex
 ) -> ChunkTable:
-    """Return where the chunks `ids[numbers]` are stored, sorted by pack and offset for reading. `rows` are
-    their rows in the repository's `index`.
+    """Return a table of the pack, offset and sizes of the chunks to read, sorted by pack and offset.
+
+    :param ids: a list of chunk ids, such as a manifest's.
+    :param numbers: the positions in `ids` of the chunks to read.
+    :param rows: the row of each of these chunks in `index`, the repository's chunk index.
     """
     found = index.locations(rows)
     order = np.lexsort((found.offset, found.pack))
@@ -153,8 +157,8 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
 
 
 def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
-    """Return the positions in the manifest's list of all chunks that these files or process memories use,
-    ascending.
+    """Return which chunks are needed to restore these files or process memories, as ascending positions in
+    the manifest's list of chunks.
     """
     numbers = [extents["chunk"][extents["chunk"] != ZERO] for extents in streams]
     most = max((int(found.max()) + 1 for found in numbers if len(found)), default=0)

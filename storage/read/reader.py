@@ -266,8 +266,9 @@ class TreeReader:
 
 
 def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[int, list[Piece]]:
-    """Group decompressed chunks into the writes for each file or process memory being restored, keyed by its
-    position among them. Data that is contiguous in both the buffer and the destination becomes one write.
+    """Turn a buffer of decompressed chunks into the writes that restore them. The result is keyed by
+    destination: an index into the list of files and process memories being restored. Chunks that are adjacent
+    both in the buffer and at the destination become one write.
     """
     if not chunks.places:
         return {}

@@ -1,10 +1,10 @@
-"""Reading a stored tree in address order, with read-ahead, in order to store it again.
+"""Reading a stored tree in address order, with read-ahead, in order to store it again in another repository.
 
-`TreeReader.restore_pages` delivers pages in the order of the packs. A consumer that stores them again needs
-one file or process memory (stream) after the other, each from its first address to its last. So the chunks
-are divided, in that order, into groups called steps. The chunks of a step are read together, in the order of
-the packs, while the previous step is consumed: streams that were stored one after another are read in large
-pieces, and small files many at a time.
+A restore gets its pages in the order of the packs. Storing them again needs one file or process memory after
+the other, each from its first address to its last. So the chunks are listed in that order, and the list is
+divided into groups (`ReadAheadStep`). While one group is consumed, the chunks of the next are fetched
+together, in the order of the packs. Data that was stored consecutively is thus read in large requests, and
+one request can fetch many small files.
 """
 
 from __future__ import annotations
@@ -50,11 +50,17 @@ class ReadAheadStep:
     address order, repeats included.
     """
     fetch: Sequence[int]
-    """The chunks to read from the store for this group, each once, as positions in the manifest's list."""
+    """The chunks to fetch from the store for this group of read-ahead, each once, as positions in the
+    manifest's list of chunks.
+    """
     stay: Sequence[int]
-    """Those of the chunks read for this group that stay cached, because a later group needs them again."""
+    """The chunks that are fetched with this group of read-ahead and then stay in memory, because a later
+    group needs them again.
+    """
     drop: Sequence[int]
-    """The chunks to free once this group is consumed, as positions in the manifest's list."""
+    """The chunks to free from memory once this group of read-ahead chunks is consumed, as positions in the
+    manifest's list of chunks.
+    """
 
 
 def plan_steps(
@@ -185,8 +191,9 @@ class SequentialReader:
 
 
 class _StreamPages:
-    """One stored file or process memory as a `PageSource`. It is read in order, so addresses can be
-    ignored.
+    """Offers the pages of one stored file or process memory as a `PageSource`, for storing them again. Its
+    consumer must read them in ascending order: each read delivers the next bytes, whatever address it asks
+    for.
     """
 
     def __init__(self, extents: Extents, chunks: Iterator[Bytes]) -> None:

@@ -27,8 +27,8 @@ T = TypeVar("T")
 
 
 def buffer_size(unit: int, params: ChunkerParams) -> int:
-    """Return the buffer size for reads of `unit` bytes. It leaves room for the unfinished chunk of the
-    previous read.
+    """Return the size in bytes of a buffer into which `unit` bytes of pages are read for chunking. It has
+    extra room for an unfinished chunk from the end of the previous buffer, which is copied to its front.
     """
     return unit + params.maximum
 
@@ -63,10 +63,11 @@ class ChunkedBuffer:
 def read_batches(
     source: PageSource, runs: Sequence[Run], pool: BufferPool[Buffer], params: ChunkerParams, unit: int
 ) -> Iterator[ChunkedBuffer]:
-    """Read the page ranges `runs` from `source`, `unit` bytes at a time, and yield each buffer with its chunk
-    boundaries.
+    """Read the page ranges `runs` from `source`, `unit` bytes at a time, and yield each filled buffer with
+    its chunk boundaries.
 
-    Every buffer comes from `pool`, and the consumer must return it. One is held at a time.
+    Every buffer comes from `pool`, and the consumer must give it back there. This generator itself never
+    holds more than one.
     """
     left = sum(nbytes for _, nbytes in runs)
     carry, carried, carried_from = np.empty(params.maximum, dtype=np.uint8), 0, 0
@@ -111,16 +112,18 @@ class StreamState:
     size: int | None
     lane: str
     turn: int = 0
-    """The number of buffers of pages that were read before reading wrapped around to the lowest address.
-    Reading may begin in the middle, so these come last in address order.
+    """How many buffers of pages of this file or process memory belong at the end of the address order,
+    although they were read first. Reading may begin in the middle, go on to the highest address, and then
+    wrap around to the lowest; this counts the buffers before the wrap.
     """
     submitted: int = 0
     """The number of buffers of pages queued for hashing and compression so far, which is the sequence number
     of the next.
     """
     appended: int = 0
-    """The number of buffers of pages whose new chunks are in packs, which is the sequence number of the next
-    to go there.
+    """How many buffers of pages of this file or process memory have had their new chunks put into packs.
+    Buffers go into packs in the order in which they were read, so this is also the sequence number of the
+    next one.
     """
     waiting: dict[int, BatchResult] = field(default_factory=dict)
     """The buffers of pages that are hashed and compressed, but wait for their turn to go into a pack, by

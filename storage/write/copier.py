@@ -1,8 +1,8 @@
 """Copying a snapshot into another repository, which has its own chunking parameters and keys.
 
-The streams are read back in order and stored again by a `TreeWriter`; what the other repository has already
-is not stored twice. The commit comes last and keeps the snapshot's id: an interrupted copy leaves no partial
-snapshot and can be rerun.
+The snapshot's files and process memories are read back in address order and stored again, as in a take;
+chunks that the other repository already has are not stored twice. The commit comes last and keeps the
+snapshot's id: an interrupted copy leaves no partial snapshot and can be rerun.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from cw_snapshot.storage.write.safe_commit import add_commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
 
 _LANE = "copy"
-"""The `lane` that a copy passes to `TreeWriter.add_stream` for every file and process memory, so that they
-share packs. They are copied one after the other, and so stay in order there.
+"""The label (`lane`) under which a snapshot's copy stores all its files and process memories. Data with the
+same label shares packs. They are copied one after the other, so they do not get interleaved in those packs.
 """
 
 OpenWriter = Callable[[ChunkBroker], TreeWriter]

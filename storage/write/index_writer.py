@@ -1,8 +1,10 @@
-"""Indexing packs while a take still runs, so that the next take can use them if this one is interrupted.
+"""Indexing packs while a take still runs, so that the next take can reuse their chunks if this one is
+interrupted.
 
-An interim index is an ordinary index object over packs that are durable. Takes and restores treat it
-like any other, so nobody has to know whether its writer is alive; prunes spare its packs for a whole grace.
-A writer that finishes replaces its interim indexes with a single one.
+From time to time the take writes an *interim* index object, which lists the chunks of the packs uploaded so
+far. Takes and restores treat it like any other index object, so nobody has to know whether its writer is
+alive. A prune leaves its packs alone for as long as it allows a take to last (`--free-after`). A take that
+finishes replaces its interim index objects with a single one.
 """
 
 from __future__ import annotations
@@ -20,9 +22,10 @@ from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
 
 _GROWTH = 4
-"""Sets how often a running take adds its new packs to the chunk index: when they reach 1/`_GROWTH` of the
-bytes that it has indexed already. An interruption then wastes at most a fifth of what was stored, and 100 GiB
-need about 30 index objects, which every reader must read.
+"""How seldom a running take adds its new packs to the chunk index: it waits until their size reaches the size
+that it has already indexed, divided by this number. Packs that are not indexed are wasted if the take is
+interrupted, and this keeps them to a fifth of what it stored. It also keeps the index objects few, about 30
+for 100 GiB, which matters because every reader must read them all.
 """
 
 

@@ -107,7 +107,7 @@ class PackUploader:
         return self._stored
 
     def join(self) -> None:
-        """Wait for the threads to end, after `finish` or a failure."""
+        """Wait for the threads that upload packs to exit. Call it after `finish`, or after a failure."""
         self._workers.join()
 
     def _pack_of(self, lane: str) -> _OpenPack:

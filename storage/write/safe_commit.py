@@ -1,10 +1,13 @@
-"""Committing a snapshot safely while prunes may be deleting chunks that it relies on.
+"""Committing a snapshot safely while prunes may be deleting chunks that it reuses.
 
-A take reads the index once and relies on it throughout. A prune may mark some of those packs for deletion,
-but deletes them only after the shortest grace period. So a commit that comes well within that period only
-checks that all packs still exist, in case a clock was set forward or a prune ran with `--alone`. A later
-commit checks everything again. The time is measured by a clock that counts during suspend, so a take that was
-suspended counts as late (https://github.com/kopia/kopia/issues/1949).
+A take reads the chunk index once, at its start, and does not store the chunks that it finds there. A prune
+may meanwhile mark their packs for deletion, but then waits at least an hour (`trash.SHORTEST_GRACE`) before
+it deletes them. So a take that commits well within that hour only checks that all packs still exist, in case
+a clock was set forward or a prune ran with `--alone`, which does not wait. A slower take loads the index
+again and checks every chunk.
+
+The time is measured by a clock that counts while the machine is suspended, so a suspend can't hide a delay
+(https://github.com/kopia/kopia/issues/1949).
 """
 
 from __future__ import annotations
@@ -27,10 +30,11 @@ from cw_snapshot.storage.read.reader import load_manifest
 def commit_safely(
     repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
-    """Call :meth:`Repository.commit` after checking that no prune has removed what the manifests need.
+    """Commit a snapshot (:meth:`Repository.commit`) after checking that no prune has removed what its
+    manifests need.
 
-    :param index: the index that the operation's broker relied on.
-    :param fields: what `Repository.commit` takes.
+    :param index: the chunk index from which the take learned which chunks it need not store.
+    :param fields: the other arguments of `Repository.commit`.
     :raises PrunedMeanwhileError: something that the snapshot needs is gone, or will be. There is no commit.
     """
     made: list[Commit] = []
@@ -85,7 +89,9 @@ def _create_safely(
 
 
 def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
-    """Return whether all packs exist that the snapshot may rely on or that its own index objects name."""
+    """Return whether the store still has every pack that a new snapshot may need: those in `index` whose
+    chunks its take could reuse, and those that the take wrote, which the index objects `indexes` list.
+    """
 
     def packs_in(digest: str) -> list[str]:
         return [pack.digest for pack in repository.read_index(digest)]
@@ -100,10 +106,10 @@ def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[st
 
 
 def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
-    """Raise `PrunedMeanwhileError` unless all that the manifests need exists, and no prune can delete it
-    within `trash.SHORTEST_GRACE`.
+    """Check that the manifests of `nodes` and all their chunks exist, and that no prune can delete them
+    within the next hour (`trash.SHORTEST_GRACE`). Otherwise raise `PrunedMeanwhileError`.
 
-    Returns the time of the check, in seconds since boot.
+    Returns when the check began, in seconds since boot.
     """
     begun = trash.boot_clock()
     now = trash.store_clock(repository.backend)

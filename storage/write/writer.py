@@ -67,7 +67,9 @@ class WriterSizes:
 
 @dataclass(frozen=True)
 class WriteStats:
-    """What a writer has processed so far. All sizes but `stored_bytes` are uncompressed."""
+    """How many bytes and chunks of a tree its `TreeWriter` has processed so far. All sizes but `stored_bytes`
+    are uncompressed.
+    """
 
     seen_bytes: int = 0
     zero_bytes: int = 0
@@ -105,11 +107,12 @@ filled, and two wait. More would stay unused.
 
 
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """Divide `budget` bytes into buffers for reading pages and buffers for packs, at least two of each.
-    Reading gets half, or as much as `threads` can use. The rest goes to packs, which queue up when the store
-    is slow.
+    """Divide a memory budget of `budget` bytes into buffers for reading pages and buffers for building packs,
+    and return the number of each, at least two. Reading gets half of the budget, or less if `threads`
+    compressing threads can't use that many buffers. The rest goes to packs, which queue up when the store is
+    slow.
 
-    A read buffer counts twice, to allow for the compressed copies of its chunks.
+    A read buffer is charged at twice its size, to allow for the compressed copies of its chunks.
 
     :raises MemoryBudgetError: not even the minimum fits.
     """
@@ -220,7 +223,8 @@ class TreeWriter:
         return self._buffers.capacity * self._batch_cost + self._packs.capacity * self._pack_cost
 
     def resize(self, memory: int) -> None:
-        """Change the memory budget for buffers, within the minimum and the initial budget. Thread-safe.
+        """Change how many bytes the writer may use for its buffers. The value is clamped between the least
+        that the writer needs and the budget that it was created with. Thread-safe.
 
         Buffers beyond the new budget are freed once their content is stored.
         """
@@ -360,12 +364,13 @@ class TreeWriter:
         return BatchResult(found, b"".join(ids), frames)
 
     def _append(self, stream: StreamState, sequence: int, result: BatchResult) -> None:
-        """Append the compressed chunks of one buffer of pages (`result`) to packs, once all buffers read
-        before it from the same source are there.
+        """Append the compressed chunks of one buffer of pages (`result`) to packs, in the order in which the
+        buffers of its file or process memory were read.
 
-        The counter `stream.appended` moves on only when a buffer's chunks are in a pack, so one thread at a
-        time finds the next result; any other leaves its own to that thread. Each waiting result holds a
-        buffer of the pool, so there are never many.
+        If an earlier buffer is not in a pack yet, `result` is left waiting, and the thread that appends the
+        earlier one appends it too. Only one thread appends at a time, because the counter `stream.appended`
+        advances only after a buffer's chunks are in a pack. Few results can wait, since each holds one of a
+        limited number of buffers.
         """
         with self._monitor.changed:
             stream.waiting[sequence] = result
