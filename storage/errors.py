@@ -17,6 +17,8 @@ class IntegrityError(CwError):
     """{name} is damaged: {what}.
 
     Fix: `cw-snapshot repo verify` lists what else is damaged and which snapshots are intact.
+
+    `name` is an object in the repository, and `what` says which check it failed.
     """
 
     code = "integrity"
@@ -27,6 +29,8 @@ class ConfigDamagedError(IntegrityError):
     """The repository's {name} is damaged: {what}.
 
     Fix: restore it from `spare/config` in the repository, or from a backup.
+
+    `name` is the config object, which holds the repository's id and its parameters for chunking and hashing.
     """
 
     code = "config-damaged"
@@ -103,6 +107,8 @@ class ChunkMissingError(IntegrityError):
     """{count} chunks that {name} needs are in no index; the first is {chunk}.
 
     Fix: `cw-snapshot repo repair-index`; if the chunks are still missing, use another snapshot.
+
+    `name` is a manifest. The index says in which pack each chunk is, so these chunks can't be found.
     """
 
     code = "chunk-missing"
@@ -121,6 +127,8 @@ class ForeignObjectError(IntegrityError):
     """{name} belongs to the repository {found}, not to this one ({expected}).
 
     Fix: open the repository that it came from; objects can't be copied between repositories.
+
+    `name` is an object in the store. `found` and `expected` are repository ids.
     """
 
     code = "foreign-object"
@@ -130,6 +138,8 @@ class UnsupportedFormatError(IntegrityError):
     """{name} has format {found}; this version reads {supported}.
 
     Fix: use the version of cw-snapshot that wrote it, or a newer one.
+
+    `name` is an object in the repository. `found` and `supported` are format versions or algorithms.
     """
 
     code = "unsupported-format"
@@ -181,6 +191,8 @@ class WrongKeyError(CwError):
     """The repository {store} is not opened by {tried}.
 
     Fix: give the secret of one of its keys; without any of them it can't be read.
+
+    `tried` names the passphrases and key files that were given.
     """
 
     code = "wrong-key"
@@ -366,6 +378,8 @@ class BadIdentityError(CwError):
 
     Fix: use letters, digits, dot, underscore and hyphen, beginning with a letter or digit, at most
     {longest} characters.
+
+    `kind` says what `value` was meant to be, such as a job id or the name of a snapshot or node.
     """
 
     code = "bad-identity"
@@ -437,6 +451,8 @@ class PrunedMeanwhileError(CwError):
 
     Fix: take again. Give `cw-snapshot repo prune` a `--free-after` that is longer than the longest take, and
     `--alone` only while nothing else uses the repository.
+
+    A prune ran during the take. `what` says which data of the snapshot it has deleted, or is about to.
     """
 
     code = "pruned-meanwhile"
