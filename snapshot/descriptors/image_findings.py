@@ -38,8 +38,9 @@ ROWS = {
     "bpf": table.BPF,
     "pidfd": table.PIDFD,
 }
-"""The descriptor type (a row of `table.py`) for each field that criu's `file_entry` message can have set
-(images/fdinfo.proto). Where a field covers several types, a take refuses none of them.
+"""Maps the name of each field of criu's `file_entry` message (images/fdinfo.proto), such as `isk`, to our
+type of descriptor in `table.py`. Some fields stand for several types, such as TCP and UDP sockets; one type
+is enough there, because a take supports them all.
 """
 # criu/include/image.h
 _VMA_AIO = 1 << 13
@@ -50,7 +51,8 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
     """Return a warning for each descriptor or mapping in criu's images in `folder` whose type can't be
     restored, according to `table.py`.
 
-    :param forced: the codes of preflight's findings, which the user has accepted.
+    :param forced: the codes of the preflight refusals that the user has overridden with `--force`. They cause
+        no warning if a restore may work despite them.
     """
     found = []
     for row, evidence in _rows(folder):

@@ -54,7 +54,9 @@ def rows(facts: Sequence[ProcessInfo]) -> Iterator[tuple[DescriptorType, str]]:
 
 
 class _Classifier:
-    """Classifies descriptors and mappings, and caches the answer for each file system and mapped file."""
+    """Finds the type (a row of `table.py`) of each descriptor and mapping of a running job. It remembers the
+    file systems and mapped files that it has seen, so that each is inspected once.
+    """
 
     def __init__(self, pids: set[int]) -> None:
         self._pids = pids

@@ -1,8 +1,9 @@
-"""File locks and leases: which ones a job held, and whether somebody else has them now.
+"""Finds the file locks and leases (fcntl(2)) that a job held, and checks before a restore that no other
+process holds them now.
 
-criu takes a flock or POSIX lock with a call that waits for ever, and fails on an OFD lock or a lease
-(criu/file-lock.c). We ask the file system rather than /proc/locks, which shows neither other nodes nor other
-pid namespaces.
+Without that check a restore would hang or fail: criu waits for ever for a flock or POSIX lock, and fails on
+an OFD lock or a lease (criu/file-lock.c). We ask the file system rather than /proc/locks, which shows neither
+other nodes nor other pid namespaces.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ class JobFileLock:
     """The number of locked bytes; 0 means up to the end of the file."""
 
     def conflicts(self, fdinfo: str) -> bool:
-        """Return whether the descriptor with this fdinfo holds a lock that conflicts with this one."""
+        """Return whether another process's descriptor, given by the text of its /proc/PID/fdinfo file, would
+        keep the job from getting this lock back.
+        """
         if self.kind == "lease":  # any open file does; for a read lease, one that can write
             return self.write or not re.search(r"^flags:\s*\d*[04]$", fdinfo, re.MULTILINE)
         return any(

@@ -37,16 +37,24 @@ class NodeNeeds:
     recreates the files there.
     """
     filled_fifos: list[str] = field(default_factory=list)
-    """The FIFOs with unread bytes, which criu writes into them again."""
+    """The paths of the job's FIFOs that had unread bytes at the snapshot. criu writes those bytes into them
+    again, so no other process may still have them open.
+    """
     abstract_names: list[str] = field(default_factory=list)
-    """The abstract names of unix sockets, as TYPE:HEX. Each socket type has its own names."""
+    """The abstract addresses (unix(7)) that the job's unix sockets are bound to, which must be free on the
+    node. Each is `SOCKET_TYPE:NAME_IN_HEX`, because sockets of different types can have the same name.
+    """
     interfaces: list[str] = field(default_factory=list)
-    """The network interfaces that sockets are bound to: a name, or `#INDEX` for a packet socket."""
+    """The network interfaces that the job's sockets are bound to, which the node must have. Each is a name,
+    or `#INDEX` for a packet socket.
+    """
     dual_stack: list[str] = field(default_factory=list)
-    """`tcp:PORT` or `udp:PORT` of IPv6 sockets that are bound to every IPv4 address too."""
+    """The ports, as `tcp:PORT` or `udp:PORT`, of the job's IPv6 sockets that are bound to every IPv4 address
+    too. They must also be free for IPv4.
+    """
     huge_pages: list[dict[str, int]] = field(default_factory=list)
-    """For each huge page size, the `bytes` needed and the size as an `exponent` of two (0 for the node's
-    default size).
+    """The hugetlb memory that the job needs, as one dict for each page size: `bytes` is the amount, and
+    `exponent` is log2 of the page size (0 for the node's default size).
     """
 
     def to_json(self) -> dict[str, Any]:
@@ -116,8 +124,8 @@ def _binds_abstract(usk: Any) -> bool:
 
 
 def _huge_bytes(folder: Path) -> Counter[int]:
-    """Return the bytes of huge pages that mmap(2) will reserve, by page size exponent. Only the largest
-    mapping of a shared object counts, so this is a lower bound.
+    """Return how many bytes of huge pages a restore of criu's images in `folder` will reserve, by log2 of the
+    page size. Of a shared file, only the largest mapping counts, so this is a lower bound.
     """
     total, shared = Counter[int](), Counter[int]()
     for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):

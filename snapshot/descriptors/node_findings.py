@@ -52,8 +52,9 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
 
 
 def _difference(path: str, mode: int, root: Root) -> str:
-    """Return how a device or link differs from the recorded one, or "". criu compares type and permissions
-    (criu/files-reg.c, open_path).
+    """Return how the device or symbolic link at `path` differs from the one that the job had open, whose
+    st_mode was `mode`; "" if it doesn't. Like criu, it compares only type and permissions (criu/files-reg.c,
+    open_path).
     """
     try:
         now = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
@@ -63,8 +64,9 @@ def _difference(path: str, mode: int, root: Root) -> str:
 
 
 def _why_not_writable(path: Path, root: Root) -> str:
-    """Return why criu can't create a file in this folder, or "". criu uses the nearest ancestor that exists
-    (criu/files-reg.c, create_ghost).
+    """Return why criu can't recreate a job's deleted file in this folder, or "" if it can. If the folder is
+    missing, its nearest existing ancestor is checked, since criu would use that (criu/files-reg.c,
+    create_ghost).
     """
     for nearest in (path, *path.parents):
         with suppress(OSError), open_path(nearest, root) as found:

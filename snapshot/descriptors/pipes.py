@@ -28,7 +28,8 @@ _FIFO = Finding(
 def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterator[Finding]:
     """Yield a finding for each pipe or FIFO whose other end is outside the job.
 
-    :param stdio_of: the processes whose descriptors 0, 1 and 2 a restore reconnects.
+    :param stdio_of: the pids whose stdin, stdout and stderr are exempt, because a restore gives them new
+        ones.
     """
     ends: dict[str, int] = {}
     first: dict[str, tuple[ProcessInfo, int]] = {}
@@ -66,8 +67,8 @@ def _ends(link: str) -> int:
 
 
 def _has_peer(pid: int, fd: int) -> bool:
-    """Return whether the pipe's other end is open anywhere (pipe(7)). This spares most takes a search through
-    all processes.
+    """Return whether any process has the other end of this descriptor's pipe open (pipe(7)). If none has, a
+    take need not search all processes of the node for it.
     """
     try:
         copy = procfs.copy_descriptor(pid, fd)

@@ -39,11 +39,11 @@ class LockLostError(CwError):
 
 
 def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
-    """Add to criu's images the locks that a process holds through a descriptor shared with another process.
-    Call it in the pause.
+    """Add to criu's images the POSIX locks that a process holds through an open file which it shares with
+    another process, as after a fork. Call it in the pause.
 
-    criu drops the locks of every descriptor but the first of an open file (criu/files.c, do_dump_gen_file).
-    Standard streams are skipped: every process shares them.
+    criu would lose them: of all descriptors of one open file, it records the locks of only the first
+    (criu/files.c, do_dump_gen_file). Descriptors 0 to 2 are skipped, since every process shares them.
     """
     if len(members) < 2:
         return
@@ -60,11 +60,12 @@ def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
 
 
 def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) -> list[str]:
-    """Make the restored processes acquire the locks that they lack, and return notes for the user. Call it
-    after criu has detached, while the tree is still stopped.
+    """Make the restored processes acquire again the POSIX file locks that they lost during the restore, and
+    return notes for the user. Call it after criu has detached, while the tree is still stopped.
 
-    criu maps files after it has locked them, and closing any descriptor of a file ends the process's POSIX
-    locks on it (criu/cr-restore.c, restore_one_alive_task). SQLite's WAL index is such a file.
+    A lock is lost if its file is also mapped, as SQLite's WAL index is. criu locks the file, and then opens,
+    maps and closes it (criu/cr-restore.c, restore_one_alive_task). Closing any descriptor of a file ends the
+    process's POSIX locks on it.
     """
     by_pid, notes = {member.ns_pid: member for member in members}, []
     for lock in images.locks(folder):

@@ -215,11 +215,13 @@ class DescriptorInfo:
     device: int = 0
     """The device number (st_rdev), if it is a device file."""
     file_system: int = 0
-    """The magic number of its file system (statfs(2))."""
+    """The magic number (f_type of statfs(2)) of the file system that has the open or mapped file."""
     protocol: str = ""
     """A socket's protocol, named as in /proc/net/protocols."""
     outside: bool = False
-    """Whether it is a pidfd, namespace or SysV segment that does not belong to the job."""
+    """Whether the descriptor or mapping refers to something outside the job: another process (a pidfd),
+    another namespace, or a SysV segment of the host.
+    """
 
 
 _BY_PREFIX = {

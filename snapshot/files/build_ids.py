@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _VISIBLE_BYTES = 1 << 20
-"""How much of a file criu reads (criu/files-reg.c, BUILD_ID_MAP_SIZE)."""
+"""How many bytes at the start of an ELF file criu searches for the build-id (criu/files-reg.c,
+BUILD_ID_MAP_SIZE).
+"""
 _MAX_ID_BYTES = 512
 _PT_NOTE = 4
 _NT_GNU_BUILD_ID = 3
@@ -59,14 +61,16 @@ def build_id(path: Path) -> str:
 
 
 class _ElfReader:
-    """Reads an open ELF file, but only the part that criu would read."""
+    """Finds the build-id of an open ELF file. Like criu, it looks only at the file's first MiB."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._size = min(os.fstat(fd).st_size, _VISIBLE_BYTES)
 
     def _read(self, start: int, size: int) -> bytes:
-        """Read a range of the file; the result is empty unless the whole range is visible to criu."""
+        """Read a range of the ELF file. The result is empty unless the whole range is within the file's first
+        MiB, which is all that criu reads.
+        """
         if start < 0 or size < 0 or start + size > self._size:
             return b""
         data = os.pread(self._fd, size, start)

@@ -24,16 +24,20 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Mapping, OpenDescriptor
 
 _READ_BYTES = 16 << 20
-"""How many bytes of a file are read between two checks of the deadline. Reading them takes 10 ms."""
+"""How many bytes of a file are read between two checks that the pause has time left. Reading them takes 10
+ms.
+"""
 _ZEROS = bytes(1 << 20)
 
 Part = tuple[int, bytes | memoryview]
 
 
 class FileContents:
-    """A file's contents in our memory, without its holes. It can be stored like any other source of pages.
+    """A file's contents in our memory, without its holes. It has the interface through which a snapshot reads
+    a process's memory pages, so the same code stores it.
 
-    :param parts: the pieces in order, each as its offset (a multiple of the page size) and its bytes.
+    :param parts: the file's ranges of data in order, each as its offset (a multiple of the page size) and its
+        bytes.
     """
 
     def __init__(self, parts: Sequence[Part], size: int) -> None:
@@ -83,7 +87,7 @@ class FileContents:
         return self._parts
 
     def is_prefix_of(self, path: Path) -> bool:
-        """Return whether a file begins with these bytes."""
+        """Return whether the file at `path` begins with the contents that this object holds."""
         other = FileContents.read(path, self.size)
         if other.runs() == self.runs():
             return list(other.parts) == list(self.parts)
@@ -131,7 +135,7 @@ def _next_data(fd: int, at: int) -> int | None:
 
 
 def on_tmpfs(path: Path, root: Root = ROOT) -> bool:
-    """Return whether a file's bytes live in memory only."""
+    """Return whether a path is on a tmpfs, as a job with this root folder sees it."""
     try:
         return stat_path(path, root).st_dev in tmpfs_below(root)
     except OSError:
@@ -171,7 +175,7 @@ class TmpfsFile:
     """How the process holds the file, for messages: `fd 3 -> /dev/shm/x` or `mapping /dev/shm/x`."""
     size: int
     stored_bytes: int
-    """Its size without holes, which is how much we read."""
+    """The file's size without its holes, which is how many bytes a take must copy."""
     mapped: bool
 
 

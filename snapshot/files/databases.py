@@ -10,8 +10,8 @@ from cw_snapshot.snapshot.files.records import FileRecord
 
 _SQLITE_COMPANIONS = ("-wal", "-shm", "-journal")
 _COMMON_NAME = re.compile(r"\.(db|sqlite3?|duckdb|mdb|wal)$|/MANIFEST-\d+$")
-"""Matches names that databases use, but other files may have too. A database that spans files also locks one
-of them, or a file beside them.
+"""Matches file names that suggest a database, such as `*.db`, but that other files may have too. So a match
+counts only if the job has also locked a file in that folder, as a database of several files does.
 """
 _SERVER_FILE = re.compile(
     r"""\.(ibd|wt|aof)$  # InnoDB, WiredTiger, Redis
@@ -25,7 +25,9 @@ _MANIFEST = re.compile(r"MANIFEST-\d+")
 _LEVELDB_LOG = re.compile(r"\d+\.log")
 _LEVELDB_TABLES = (".ldb", ".sst")
 _LOCK_FILE_BYTES = 128
-"""A locked file up to this size is not a database: it only names the holder of the lock."""
+"""The size up to which a locked file is taken for a mere lock file, such as a pid file, and not for a
+database.
+"""
 
 
 def _lock_tables(path: str) -> list[str]:
@@ -50,8 +52,9 @@ def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection
 
 
 def has_companion(path: str, paths: Collection[str], locked: Collection[str]) -> bool:
-    """Return whether `path` is a database whose SQLite journal the job has open, or whose table of readers
-    (`-shm`, `lock.mdb`) it has locked; or is itself such a journal.
+    """Return whether the job's other files show that `path` is part of a SQLite or LMDB database. That is so
+    if the job has the database's journal open or has locked its table of readers (`-shm`, `lock.mdb`), or if
+    `path` is the journal of a database that the job has open.
     """
     return (
         (path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths)
@@ -81,8 +84,8 @@ def is_used_like_database(record: FileRecord, locked: Collection[str]) -> bool:
 
 
 def is_manifest(path: str) -> bool:
-    """Return whether a file is LevelDB's or RocksDB's list of files. Whoever opens the database
-    replaces it.
+    """Return whether a path names a `MANIFEST-N` file, in which LevelDB and RocksDB list a database's files.
+    Any process that opens the database replaces that file with a new one.
     """
     return bool(_MANIFEST.fullmatch(basename(path)))
 

@@ -1,7 +1,9 @@
-"""Classifies the files that a job writes: by how it uses them, or else by their names. No I/O.
+"""Classifies the files that a job writes as logs, databases, temporary files and so on: by how it uses them,
+or else by their names. No I/O.
 
-The kind decides what a restore may do when the file has changed: a log can continue anywhere, a database
-nowhere. A file that is not recognized is plain, and a restore changes it only when asked to.
+The kind decides what a restore may do if the file has changed since the snapshot: a job can continue on a
+changed log, but never on a changed database. A restore changes a file of no recognized kind only when asked
+to.
 """
 
 from __future__ import annotations
@@ -21,33 +23,42 @@ HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
 _UNFINISHED = r"\.(tmp|temp|part|partial|incomplete)"
 _TEMPORARY_NAME = re.compile(rf"^\.?tmp|{_UNFINISHED}\b|[_-]tmp$", re.IGNORECASE)
 _PARTIAL_DOWNLOAD = re.compile(rf"{_UNFINISHED}$", re.IGNORECASE)
-"""Matches the names of downloads that can be resumed."""
+"""Matches the file names of unfinished downloads, such as `*.part`, to which a program appends when it
+resumes one.
+"""
 _TEMPORARY_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
-"""Matches the suffixes with which a job's stdout counts as a log, and not as a data file."""
+"""Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
+counts as a log, and not as a data file.
+"""
 _LOG = re.compile(r"(^|[._-])(log|stdout|stderr)(\.txt|\.\d+)?$|\.err$|\.tfevents\.", re.IGNORECASE)
 
 
 class FileKind(Enum):
     PLAIN = auto()
     OWN_LOG = auto()
-    """The log that `run` gave the job."""
+    """The file in the state directory to which `cw-snapshot run` sends the job's stdout and stderr."""
     LOG = auto()
     """A log, which the job never reads back."""
     TEMPORARY = auto()
-    """Written under a temporary name, to be renamed over a good file: it must be exact to the byte."""
+    """A file that the job writes under a temporary name and will rename over a good file. A restore must give
+    it exactly the bytes that it had at the snapshot, or a corrupt file would replace the good one.
+    """
     IN_TEMPORARY_FOLDER = auto()
     """A file in a folder that has a temporary name and will be renamed, such as an unfinished checkpoint. It
     is valid only together with the files there that the job has already closed.
     """
     DATABASE = auto()
-    """A file of a database. It must match what the job caches in memory, and the database's other files,
-    which the job may have closed.
+    """A file of a database. A restore is refused if it has changed since the snapshot, because it would no
+    longer match what the job caches in memory. Putting it back alone would not match the database's other
+    files.
     """
     IDLE_SQLITE = auto()
-    """A SQLite database with no journal open and no lock. SQLite notices changes between transactions."""
+    """A SQLite database on which the job has no transaction open: no journal and no lock. SQLite notices
+    changes between transactions, so `--files keep` may let the job continue on it even if it has changed.
+    """
     LOCK_TABLE = auto()
     """The shared-memory file in which SQLite or LMDB lists a database's readers. It holds no data, and the
     first process to open the database initializes it.
@@ -67,10 +78,10 @@ def kind_of(
     `record` must be the result of :func:`.records.primary_record`.
 
     :param paths: the paths of all the job's files.
-    :param outputs: where the root process's stdout and stderr go.
-    :param sqlite: it begins with :data:`SQLITE_MAGIC`.
-    :param hdf5: it begins with :data:`HDF5_MAGIC`. HDF5 locks its files, but they are self-contained output,
-        not databases.
+    :param outputs: the paths to which the root process's stdout and stderr go.
+    :param sqlite: the file begins with SQLite's magic bytes.
+    :param hdf5: the file begins with HDF5's magic bytes. HDF5 locks its files, but they are self-contained
+        output, not databases.
     :param locked: the paths of the files that the job has locked; None if that is not known.
     """
     path, name, locks = record.path, PurePosixPath(record.path).name, locked or ()

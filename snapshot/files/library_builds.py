@@ -1,10 +1,12 @@
-"""Keeps the builds of our NCCL and RDMA libraries in the node's folder of cw-standby, which containers mount
-(docs/internals/standby.md).
+"""Keeps several builds of our NCCL and RDMA libraries in the host folder that has cw-standby, which
+containers mount (docs/internals/standby.md).
 
-All containers of a node load them, and snapshots add to them. So a build is named after its content, never
-changes, and stays only while somebody needs it. Our lock, and the records of who uses which build, are in the
-state directory: a container's root could hold a lock in the folder. If it was mounted writable, that root
-could also plant links there, so nothing below it is written or deleted through one.
+All containers of a node load the libraries from there, and a restore adds the build that its snapshot needs.
+So a build is named by a hash of its content, never changes, and is removed when no process needs it.
+
+A container's root user is not trusted. It could hold a lock in the mounted folder, so our lock and the
+records of who uses which build are in the state directory. If the mount is writable it could also plant
+symbolic links, so we follow none when we write or delete there.
 """
 
 from __future__ import annotations
@@ -95,11 +97,11 @@ def _real_folder(path: Path) -> Iterator[Path]:
 
 
 class LibraryBuilds:
-    """The builds of our NCCL and RDMA libraries in one folder of cw-standby, which containers mount. A build
-    stays there as long as a running process has a claim on it.
+    """The builds of our NCCL and RDMA libraries in one host folder that has cw-standby, which containers
+    mount. A build stays there as long as a running process is recorded as its user (a claim).
 
-    :param records: a private folder with a link (`folder`) to the mounted one, the lock, and a file
-        `BUILD.CLAIMANT` for each claim.
+    :param records: a folder that containers can't see. It has a symbolic link (`folder`) to the mounted
+        folder, our lock file, and a file `BUILD.CLAIMANT` for each claim.
     """
 
     def __init__(self, records: Path) -> None:

@@ -18,7 +18,7 @@ KEY = "locked_files"
 lack it.
 """
 FLOCK = struct.Struct("hhqqi4x")
-"""struct flock (fcntl(2)): type, whence, start, length, pid."""
+"""Packs and unpacks the `struct flock` of fcntl(2)'s file locks: type, whence, start, length, pid."""
 
 
 def locked_paths(folder: Path, files: Iterable[FileRecord]) -> list[str]:

@@ -54,18 +54,20 @@ class FileRecord:
     """
     build_id: str = ""
     digest: str = ""
-    """BLAKE3 of the first `size` bytes, or empty when the content is not known."""
+    """The BLAKE3 hash, in hex, of the contents that the file had at the snapshot, or of samples of them if
+    `sampled` is set. It is empty if the take did not hash the file.
+    """
     sampled: bool = False
     """Whether the file's hash (`digest`) covers only evenly spaced samples of it, not every byte."""
     mapped: bool = False
-    """Some process of the job has it mapped shared and writable."""
+    """Whether some process of the job has the file mapped shared and writable."""
     carried: str = ""
     """The name under which the snapshot stores a copy of the file's contents, such as `file/3`; empty if it
     has no copy.
     """
     settled: bool = False
-    """For a file whose existing bytes the job may overwrite: whether any change after the snapshot is sure to
-    show in its mtime.
+    """Whether any change to the file after the snapshot is sure to alter its mtime, so that an equal mtime
+    proves equal contents. A take determines this only for files whose existing bytes the job may overwrite.
     """
 
     @property
@@ -79,8 +81,8 @@ class FileRecord:
 
     @property
     def is_own_binary(self) -> bool:
-        """Whether it is cw-ranks (our launcher of ranks) or one of our NCCL and RDMA libraries. Every
-        installation has another build of these, so snapshots store them.
+        """Whether the file is cw-ranks (our launcher of ranks) or one of our NCCL and RDMA libraries. Every
+        installation of cw-snapshot has another build of these, so snapshots store them.
         """
         name = self.path.rpartition("/native/")[2]
         return name in _OWN_BINARIES and not (self.writable or self.uid or self.mode & 0o6000)
@@ -92,17 +94,21 @@ class FileRecord:
 
     @property
     def in_place(self) -> bool:
-        """Whether the job may overwrite existing bytes of the file, and not just append. For a file that is
-        also open for reading, an offset at its end proves nothing: pwrite does not move it.
+        """Whether the job may overwrite existing bytes of the file, and not just append. A file that is open
+        for reading and writing without O_APPEND always counts, even with its offset at the end: pwrite does
+        not move the offset.
         """
         only_appends = self.sequential and (self.append or self.flags & images.O_ACCMODE == os.O_WRONLY)
         return self.writable and not only_appends
 
     @property
     def mtime_is_reliable(self) -> bool:
-        """Whether an unchanged mtime means unchanged bytes (see :mod:`.take.mtimes`). For a file that is not
-        mapped, a recorded hash counts as proof of that, because older versions set the flag `settled` only
-        for mapped files.
+        """Whether an unchanged mtime proves that the file still has its contents of the snapshot (see
+        :mod:`.take.mtimes`).
+
+        That is so if the job can't overwrite the file, or if the take has established it (`settled`). Older
+        versions recorded that only for mapped files, so an unmapped file also counts if the take has hashed
+        it.
         """
         return self.settled or not self.in_place or bool(self.digest and not self.mapped)
 
@@ -120,7 +126,9 @@ class FileRecord:
 
 
 def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
-    """Return the record completed with what stat(2) knows and criu's images don't."""
+    """Return a file's record with its owner, mtime, device and inode filled in from `now`, a result of
+    stat(2). criu's images lack these.
+    """
     return replace(
         record,
         size=record.size or now.st_size,
@@ -134,8 +142,9 @@ def with_stat(record: FileRecord, now: os.stat_result) -> FileRecord:
 
 
 def records_in_images(folder: Path) -> list[FileRecord]:
-    """Return the regular files named in criu's images in `folder`. Deleted files are left out, since criu
-    stores those itself (ghost files). So are external ones, which a restore hands to criu.
+    """Return a record for each regular file that the job has open or mapped, according to criu's images in
+    `folder`. Deleted files are left out, since criu stores their bytes itself. So are files that a restore
+    opens for criu and passes to it as descriptors.
     """
     deleted = images.remapped(folder)
     found = []
@@ -173,8 +182,8 @@ def absolute(name: str | bytes) -> str:
 
 
 def path_under(root: Path, path: str) -> Path:
-    """Return our path to a file of the job, for use in messages only. To open the file, use
-    `trusted_paths`.
+    """Return the path at which this process sees the job's file `path`, given the job's root folder. Use it
+    in messages only: to open the file, use `trusted_paths`, which checks symbolic links.
     """
     return root / path.lstrip("/")
 
@@ -185,7 +194,9 @@ def is_volatile(path: str) -> bool:
 
 
 def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
-    """Group records by path. A file has one record for each time that it was opened."""
+    """Group the records of a job's files by path. A file has one record for each time that the job
+    opened it.
+    """
     groups: dict[str, list[FileRecord]] = {}
     for record in found:
         groups.setdefault(record.path, []).append(record)
@@ -196,9 +207,10 @@ def primary_record(group: Sequence[FileRecord]) -> FileRecord:
     """Of the records of a file that the job has opened several times, return the one that decides how the
     file is stored and restored.
 
-    Writers without O_APPEND rank first, then those with it, then readers. A writer at the file's end counts
-    as overwriting the file if another record reads or overwrites it. It is then returned with the access mode
-    O_ACCMODE, which distinguishes it from O_RDWR.
+    Writers without O_APPEND rank first, then those with it, then readers. A write-only descriptor at the
+    file's end normally counts as only extending the file. But if the job also reads or overwrites the file
+    through another descriptor, it must count as overwriting. Its record is then returned with the access mode
+    O_ACCMODE, which says so without being mistaken for O_RDWR.
     """
     first = max(group, key=lambda r: (r.writable, not r.append, r.sequential))
     if first.writable and not (first.in_place or first.append):

@@ -29,7 +29,9 @@ class FileSink:
         write_pieces(self._fd, pieces)
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Do nothing, because a new file reads as zeros wherever nothing was written."""
+        """Accept a range of the file that the snapshot says is all zeros. Nothing need be done, because a new
+        file reads as zeros wherever nothing was written.
+        """
 
     def close(self) -> None:
         os.close(self._fd)

@@ -1,5 +1,5 @@
-"""Names the files of a job's cgroup and its ancestors relative to that group, so that a restore finds them in
-another.
+"""Describes each cgroup file that a job has open by its position relative to the job's cgroup, such as
+"`memory.max` of the parent". A restore into another cgroup can then find the corresponding file.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class CgroupFile:
     version: int
     controller: str
     up: int
-    """How many levels above the job's group it is: 0 for its own group, 1 for the parent, and so on; or
-    :data:`TOP`.
+    """How many levels above the job's cgroup the file's cgroup is: 0 for the job's own, 1 for its parent, and
+    so on; :data:`TOP` for the root of the hierarchy.
     """
     name: str
     """The file's path relative to the folder of its cgroup, such as `memory.max`; empty for that folder
@@ -61,15 +61,15 @@ class CgroupView:
     """The contents of /proc/PID/cgroup of each process."""
 
     def folders(self, controller: str, version: int) -> list[Path]:
-        """Return the folders of the first process's cgroup and of its ancestors, for one controller and
-        cgroup version.
+        """Return the folders in the cgroup file system of one process's cgroup and of its ancestors, for one
+        controller and cgroup version. The process is the first of those that this view was made for.
         """
         mounted = [h for h in self.mounted if h.version == version]
         return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
 
     def locate(self, path: str) -> CgroupFile | None:
-        """Return a path's position relative to the job's group; None for a file of another group, or of no
-        group.
+        """Return the position of the cgroup file at `path` relative to the job's cgroup; None if it is in an
+        unrelated cgroup, or is no cgroup file.
         """
         return min(
             self._matches(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None

@@ -41,8 +41,8 @@ class LocalKernelView:
         return credentials.of_account(self._owner) if self._owner else None
 
     def _root_for(self, path: str) -> Root:
-        """Return the root folder in which to look up a path. /proc/thread-self needs our own, because we have
-        no pid in the job's /proc.
+        """Return the root folder in which to look up a path: the job's, except for /proc/thread-self. That is
+        looked up in this process's root, because this process has no pid in the job's /proc.
         """
         return ROOT if path.startswith("/proc/thread-self/") else self._root
 
@@ -72,8 +72,8 @@ class LocalKernelView:
         return ""
 
     def read(self, path: Path) -> str | None:
-        """Return the text of a cgroup file, or None. Any other file is refused: a sandbox's user can mount
-        one in its place.
+        """Return the text of a cgroup file; None if it is missing, or is not really on a cgroup file system.
+        A user with a mount namespace of their own could have mounted a secret file at that path.
         """
         with suppress(OSError), open_path(path, self._root) as held:
             kinds = {m.kind for m in visible_to(self._member).values() if m.device == held.stat.st_dev}

@@ -26,17 +26,19 @@ the path.
 
 
 class KernelFileKind(StrEnum):
-    """What a file of /proc or /sys belongs to."""
+    """What a file of /proc or /sys describes: the node, a process or thread of the job, or a task that is
+    gone. This decides how it is restored.
+    """
 
     NODE = "node"
     PROCESS = "process"
-    """A file of one of the job's processes, or of its init."""
+    """A file below /proc/PID for one of the job's processes, or for pid 1 of its pid namespace."""
     THREAD = "thread"
-    """A file that does not exist yet when criu opens files: a thread's, or one about a descriptor
-    or mapping.
+    """A file below /proc/PID that describes a thread, a descriptor or a mapping of the job. In a restore it
+    does not exist yet when criu opens files, so it must be opened later.
     """
     ENDED = "ended"
-    """A file of a task that has exited, or is not part of the job."""
+    """A file below /proc/PID for a process or thread that has exited, or is not part of the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +51,13 @@ class KernelFile:
     folder: bool = False
     pinned: bool = False
     """Whether the job holds the file by more than a plain descriptor: it is mapped, in an epoll set, in
-    flight on a unix socket, or a working directory.
+    flight on a unix socket, or a working directory. Then only criu can restore it; the process can't open it
+    again afterwards.
     """
     watch: bool = False
     denied: bool = False
-    """Whether its holder could not open it again, because it is a file of a process that is no longer
-    dumpable (prctl(2)).
+    """Whether the process that has this /proc/PID file open would be denied if it opened it again, because
+    process PID is no longer dumpable (prctl(2)).
     """
     group: CgroupFile | None = None
 
@@ -78,7 +81,9 @@ class KernelFileImages:
         self.files: list[tuple[Any, KernelFile]] = []
         self.watches: list[tuple[Any, KernelFile]] = []
         self.descriptors: dict[int, list[ProcessFd]] = defaultdict(list)
-        """The descriptors that refer to each open file, by the file's id."""
+        """The job's descriptors (pid and number) that refer to each open file, by the file's id in criu's
+        files.img.
+        """
         data = (folder / "files.img").read_bytes()
         if not any(
             top[1:-1].encode() + b"/" in data for top in KERNEL_FS_PREFIXES
@@ -115,8 +120,9 @@ class KernelFileImages:
             self.watches.append((handle, KernelFile(path, kind_of(path, threads, fds), watch=True)))
 
     def _is_denied(self, folder: Path, reg: Any, threads: Mapping[int, Collection[int]]) -> bool:
-        """Return whether a file's holder could not reopen it because its process is not dumpable. The files
-        of such a process belong to root, and only it passes their ptrace check (proc_pid(5)).
+        """Return whether a process that has a /proc/PID file open would be denied if it opened it again,
+        because process PID is not dumpable. The /proc files of such a process belong to root, and no other
+        unprivileged process passes their ptrace check (proc_pid(5)).
         """
         match = TASK_PATH.fullmatch(absolute(reg.name))
         process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
@@ -131,8 +137,8 @@ class KernelFileImages:
         return any(core.thread_core.creds.fsuid for core in cores)
 
     def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
-        """Return each process's descriptor numbers, and the ids of the files that epoll sets or mappings
-        refer to.
+        """Read two things from criu's images: the descriptor numbers of each process, by pid; and criu's ids
+        of the files that are mapped or in an epoll set.
         """
         polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
         fds, pinned = {}, set()
@@ -151,7 +157,8 @@ class KernelFileImages:
 def kind_of(
     path: str, threads: Mapping[int, Collection[int]], fds: Mapping[int, Collection[int]]
 ) -> KernelFileKind:
-    """Classify a path of /proc or /sys.
+    """Return what a path of /proc or /sys describes: the node, a process or thread of the job, or a task that
+    is gone.
 
     :param threads, fds: the thread ids and descriptor numbers of the job's processes, by pid.
     """

@@ -1,5 +1,5 @@
-"""Restores a job's files of /proc and /sys: first by editing criu's images, then by calls in the restored
-tasks.
+"""Restores the files of /proc and /sys that a job had open. It points criu's images at the corresponding
+files of this node, and makes the restored processes open those that criu can't open for them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ _REFUSALS = {
     ),
 }
 _PROCFS = 2
-"""criu's remap type for a file of an exited process (criu/images/remap-file-path.proto)."""
+"""The value of `remap_type` in criu's images that marks an open /proc file of an exited process
+(criu/images/remap-file-path.proto).
+"""
 _REMAP_HEAD = bytes.fromhex("19435654 54391359")
 """The first bytes of criu's image remap-fpath.img: IMG_COMMON_MAGIC and REMAP_FPATH_MAGIC
 (criu/include/magic.h).
@@ -109,8 +111,9 @@ class RestoredKernelFiles:
         return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
 
     def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
-        """Point the files of /proc and /sys in criu's images at their counterparts on this node. Returns a
-        refusal for each that can't be restored, judged by the images and not by the metadata.
+        """Point the files of /proc and /sys in criu's images at their counterparts on this node, and return a
+        refusal for each that can't be restored. Unlike :meth:`plan`, it checks the files that criu will
+        really open, not the list in the snapshot's metadata.
         """
         found, decisions = KernelFileImages(folder), []
         groups = {held.path: held.group for held in self._recorded}
@@ -189,9 +192,12 @@ def _store(folder: Path, found: KernelFileImages) -> None:
 
 
 def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]) -> Iterator[Any]:
-    """Point the files of exited tasks at a process that criu creates for a moment, and yield the remap
-    entries (criu/files-reg.c, collect_remap_dead_process). That process has no threads or descriptors, and
-    runs as root.
+    """Make criu restore the job's open /proc files of exited tasks, and yield the entries for remap-fpath.img
+    that request this.
+
+    For each, criu creates a short-lived process and opens that one's file (criu/files-reg.c,
+    collect_remap_dead_process). That process runs as root and has no threads or descriptors, so any path that
+    is privileged or would not exist is replaced with its `stat`.
     """
     tasks = images.tasks(folder) if files else []
     used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}

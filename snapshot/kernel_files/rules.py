@@ -19,7 +19,7 @@ _UNPRIVILEGED_FILE = re.compile(
     r"|/proc/(meminfo|cpuinfo|stat|loadavg|uptime|vmstat|diskstats|pressure/\w+)"
 )
 """Matches the node-wide files of /proc and /sys that read the same whoever opened them, so that criu may open
-them as root. Other files keep their opener's rights.
+them as root for any job. With other files, the job would gain root's rights through the descriptor.
 """
 _CLASS_DEVICE = re.compile(r"/sys/devices/.*?/(net|infiniband|block|nvme|hwmon|drm)/([^/]+)(/.*|)")
 """Matches the devices that programs know by their name in /sys/class. Their path below /sys/devices differs
@@ -34,15 +34,17 @@ class KernelFileAction(Enum):
     REOPEN = auto()
     """The restored process is made to open the file itself, with its own rights, before it resumes."""
     CONSTANT = auto()
-    """This node lacks the cgroup limit file, so the process gets a substitute with the present limit as a
-    fixed text.
+    """The job had a cgroup limit file such as `cpu.max` open, which this node lacks. It gets a substitute
+    file whose fixed text states the limit that applies here.
     """
     END = auto()
     """The file belonged to a task that has exited or is outside the job; it is restored as a /proc file of an
     exited process.
     """
     CONSENT = auto()
-    """Only root could open it for the job, so the restore needs `--trust`."""
+    """The job's owner could not open this file of /proc or /sys, so the restore is refused unless root passes
+    `--trust`.
+    """
     REFUSE = auto()
 
 
@@ -65,7 +67,9 @@ class KernelView(Protocol):
 
     @property
     def privileged(self) -> bool:
-        """Whether the job's owner is the node's root."""
+        """Whether the job's owner is root on the node, outside any container, so that criu may open any file
+        of /proc or /sys for the job.
+        """
 
     def why_missing(self, path: str) -> str:
         """Return why a path can't be found, or "" if it exists."""
@@ -80,9 +84,10 @@ class KernelView(Protocol):
 
 
 def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> KernelFileDecision:
-    """Decide how to restore one file of /proc or /sys.
+    """Decide how to restore one file of /proc or /sys that the job had open.
 
-    :param trust: the job may keep what root had opened for it, at the same path.
+    :param trust: root has passed `restore --trust`: criu may open the file even if the job's owner may not,
+        provided that its path is the same as at the snapshot.
     """
     if os.path.normpath(held.path) != held.path:
         return KernelFileDecision(held, KernelFileAction.REFUSE, text="its path is not normalized")

@@ -1,7 +1,7 @@
 """Gives a restored job the snapshot's copy of each library that its node has in another version.
 
-The copies go into the incarnation's folder, which only root can enter: the job gets its mappings back, and
-nobody gets a file. The node's own files are never touched.
+The copies go into the incarnation's folder in the state directory, which only root can enter. So the job gets
+its mappings back, but no user can open the copies. The node's own libraries are never touched.
 """
 
 from __future__ import annotations
@@ -50,10 +50,11 @@ def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
 
 
 class LibraryCopies:
-    """Supplies the snapshot's library copies in one restore or migration. Call the methods in the order they
-    are defined.
+    """Gives a job the snapshot's copies of the libraries that this node has in another version, in one
+    restore or migration. Call the methods in the order they are defined.
 
-    :param own: the incarnation's folder; for a plan it need not exist.
+    :param own: the incarnation's folder in the state directory, which gets the copies; for `restore --plan`
+        it need not exist.
     """
 
     def __init__(self, own: Path) -> None:
@@ -64,8 +65,8 @@ class LibraryCopies:
         self._supplied = False
 
     def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
-        """Note which libraries a tree's metadata lists as copied. A migration calls this more than once, and
-        the copies of earlier calls stay available.
+        """Remember which libraries the snapshot has copies of, according to a tree's metadata. A migration
+        calls this more than once, and the copies of earlier calls stay available.
         """
         copies = metadata.get(KEY, {})
         self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
@@ -134,7 +135,9 @@ class LibraryCopies:
 
 
 def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
-    """Return a note for the user that lists the libraries whose updates on this node the job lacks."""
+    """Return a note for the user that lists the libraries for which the restored job uses the snapshot's
+    copy, and so misses this node's updates. The list is empty if there are none.
+    """
     paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
     what = (
         "until it is restarted, the job runs on the snapshot's copies of these, without this node's updates"

@@ -1,7 +1,7 @@
 """Chooses the mapped libraries that a snapshot stores a copy of. No I/O.
 
-Names decide what belongs to the system. Asking dpkg or rpm takes up to seconds, and they don't know what
-their scripts generate, such as locale-archive.
+A library's path alone decides whether it counts as part of the operating system. Asking dpkg or rpm takes up
+to seconds, and they don't know the files that install scripts generate, such as locale-archive.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
 _OWN_FILE_BYTES = 4 << 20
 _OWN_TOTAL_BYTES = 32 << 20
-"""The limit on the total size of the copied libraries that belong to no system package. A Python environment
-has gigabytes of them, and patching a node leaves it alone.
+"""The limit on the total size of the libraries outside the system's folders that a snapshot copies. It is low
+because a Python environment has gigabytes of them, and updates of the node's packages don't change them.
 """
 _MAX_FILES = 512
-"""The limit on the number of libraries that a snapshot copies. Each costs a descriptor until it is stored."""
+"""The limit on the number of libraries that a snapshot copies. The take keeps a descriptor of each open until
+it is stored.
+"""
 
 _SYSTEM = re.compile(r"/(usr/(?!local/)|(s?bin|lib(32|64)?)/)")
 _DRIVER = re.compile(
@@ -33,14 +35,18 @@ _DRIVER = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class MappedLibrary:
-    """A file that the job has mapped, and can't change."""
+    """A library or other file that the job has mapped and can't write, of which a snapshot may
+    store a copy.
+    """
 
     path: str
     size: int
     code: bool
     """Whether any mapping of the file is executable."""
     old_copy: bool = False
-    """Whether it is a copy that an earlier restore gave to the job, so that no other node has it."""
+    """Whether the file is a snapshot's copy of a library, which an earlier restore wrote for the job. No
+    other node has that file, so a take always stores it again.
+    """
 
 
 def is_system(path: str) -> bool:
@@ -56,8 +62,10 @@ def is_driver(path: str) -> bool:
 
 
 def choose(mapped: Iterable[MappedLibrary], budget: int) -> list[MappedLibrary]:
-    """Choose the libraries to copy: copies from an earlier restore whatever their size; then, within `budget`
-    bytes, the system's files and the job's own small libraries. The smallest come first, so that one large
+    """Choose which of a job's mapped libraries a snapshot stores.
+
+    Libraries that an earlier restore took from its snapshot are always chosen. The system's libraries and
+    then the job's own small ones follow, up to `budget` bytes. The smallest come first, so that one large
     library does not displace libc.
     """
     files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))

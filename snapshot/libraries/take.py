@@ -1,7 +1,8 @@
 """Copies a job's mapped libraries into its snapshot, after the pause.
 
-A library is opened through a mapping of the job: its name may lead to the update by now, or to a file that
-the job's user may not read. A copy that can't be made is left out, since most restores need none.
+A library is opened through the job's /proc/PID/map_files, because its path may by now lead to a newer
+version, or to a file that the job's user may not read. A copy that can't be made is left out, since most
+restores need none.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ stores it.
 
 
 class LibrarySource:
-    """An open library that is stored like any other source of pages, without being held in memory."""
+    """An open library file with the interface through which a snapshot reads a process's memory pages. So it
+    is stored by the same code, piece by piece, without being held in memory.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -141,8 +144,9 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
 
 def is_old_copy(path: str) -> bool:
     """Return whether a file is a library copy that an earlier restore wrote into an `old-libraries` folder.
-    Both that folder and its parent must be private to root: anybody can give a folder that name, and may be
-    able to rename one of root's, but not inside another of root's.
+
+    That folder and its parent must both be root's, with mode 0700. The name alone proves nothing: a user can
+    create such a folder, or rename one of root's that is in a folder which the user can write.
     """
     with suppress(OSError):
         if match := OLD_COPY.fullmatch(path):
@@ -161,7 +165,9 @@ def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: b
 
 
 def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> Iterator[int]:
-    """Yield O_PATH descriptors that may refer to the library. Each is valid until the next is requested."""
+    """Yield O_PATH descriptors that may refer to the library which the job has mapped from `path`: first
+    through /proc/PID/map_files, then through the path. Each is closed when the next is requested.
+    """
     for pid, vma in mappings:
         with suppress(OSError):  # the job runs again, and may have exited or unmapped it
             fd = os.open(f"{procfs.PROC}/{pid}/map_files/{vma.start:x}-{vma.end:x}", os.O_PATH | os.O_CLOEXEC)

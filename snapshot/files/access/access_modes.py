@@ -1,5 +1,6 @@
-"""Finds the access (bits of access(2)) with which a job has each file open, and which of its standard streams
-root opened for it.
+"""Finds the access (R_OK, W_OK, X_OK) with which a job has each file open, so that a restore can check that
+the job's owner still has it. It also finds the files that root has opened as the job's stdin, stdout or
+stderr, which are exempt.
 """
 
 from __future__ import annotations
@@ -16,21 +17,25 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
 
 KEY = "opens"
-"""The key in a tree's metadata for the job's access to each of its folders, FIFOs, devices and watched files.
-Snapshots of the first two releases lack it, and :data:`GIVEN` too.
+"""The key in a tree's metadata for a map from the path of each of the job's folders, FIFOs, devices and
+watched files to the access that the job needs (bits of access(2)). Snapshots of the first two releases lack
+it, and :data:`GIVEN` too.
 """
 GIVEN = "given_streams"
-"""The key in a tree's metadata for the paths of the standard streams that root has opened for the job."""
+"""The key in a tree's metadata for the paths of the files that root has opened as the job's stdin, stdout or
+stderr. A restore gives these back to the job even if its owner may not open them.
+"""
 GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
-"""The environment variable of a restored job's cw-init that lists, as JSON, the paths of the standard streams
-that root has opened for the job.
+"""The environment variable of a restored job's cw-init that lists, as JSON, the paths of the files that root
+has opened as the job's stdin, stdout or stderr. The next take reads them there.
 """
 
 _BITS = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
 def of_flags(flags: int, *, mapped: bool = False) -> int:
-    """Return the access bits that correspond to the flags of open(2).
+    """Return the bits of access(2), such as R_OK, that a user needs to open a file with these flags of
+    open(2).
 
     :param mapped: the file is mapped shared and writable.
     """
@@ -44,16 +49,20 @@ def of_record(record: FileRecord) -> int:
 
 
 def working_folder_ids(folder: Path) -> set[int]:
-    """Return the file ids of the processes' working and root folders in criu's images."""
+    """Return the ids, in criu's files.img, of the working directories and root directories of the job's
+    processes.
+    """
     found = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
     return {file_id for fs in found for file_id in (fs.cwd_id, fs.root_id)}
 
 
 def of_entry(reg: Any, working: Collection[int]) -> int:
-    """Return the access (bits of access(2)) that the job needs to a file in criu's files.img. A descriptor's
-    entry always has an open flag set, if only O_LARGEFILE; a mere working folder's has none.
+    """Return the access (bits of access(2)) that the job needs to a file in criu's files.img.
 
-    :param working: the file ids of the processes' working and root folders.
+    A working directory needs X_OK. It needs more only if it is also open as a descriptor, which shows in its
+    open flags: a descriptor always has one set, if only O_LARGEFILE.
+
+    :param working: the file ids of the processes' working and root directories.
     """
     if reg.id in working:
         return os.X_OK | (of_flags(reg.flags) if reg.flags else 0)
@@ -61,8 +70,9 @@ def of_entry(reg: Any, working: Collection[int]) -> int:
 
 
 def of_link(link: Path) -> int:
-    """Return the access bits for a link in /proc/PID. The link's own permissions show how the file is open
-    (fs/proc/fd.c, tid_fd_update_inode).
+    """Return the access (bits of access(2)) that a process has to the file behind one of its links in
+    /proc/PID, such as `fd/3` or `cwd`. The link's own permissions show how the file is open (fs/proc/fd.c,
+    tid_fd_update_inode).
     """
     if link.name in ("cwd", "root", "exe"):
         return os.X_OK
@@ -70,13 +80,15 @@ def of_link(link: Path) -> int:
 
 
 def made_by_criu(folder: Path, entries: Iterable[Any]) -> set[int]:
-    """Return the ids of the files that criu creates itself: deleted files and terminals."""
+    """Return the ids, in criu's files.img, of the files that criu creates in a restore instead of opening
+    them: deleted files and terminals.
+    """
     return images.remapped(folder) | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}
 
 
 def of_non_regular_files(folder: Path) -> dict[str, int]:
-    """Return the access bits, by path, of the folders, FIFOs, devices and inotify watches in criu's
-    images.
+    """Map the path of each folder, FIFO, device and inotify watch in criu's images to the access (bits of
+    access(2)) that the job needs to it.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     made, working, found = made_by_criu(folder, entries), working_folder_ids(folder), dict[str, int]()
@@ -92,11 +104,13 @@ def of_non_regular_files(folder: Path) -> dict[str, int]:
 
 
 def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: str) -> list[str]:
-    """Return the paths of the standard streams that root has opened for the job, for a take to record. If an
-    ordinary user can request the take, nothing that the job controls is trusted.
+    """Return the paths of the files that root has opened as the job's stdin, stdout or stderr, for a take to
+    record. A restore exempts them from permission checks, so for a job that an ordinary user can take they
+    come from cw-init, which the job can't alter.
 
-    :param stdio: the link texts of the root process's descriptors 0, 1 and 2.
-    :param init: the command line of the cw-init above that process. Without one, only root can take the job.
+    :param stdio: the targets of the root process's descriptors 0, 1 and 2.
+    :param init: the command line of the cw-init above that process. If there is none, only root can take the
+        job, and `stdio` is trusted.
     :param inherited: the paths that an earlier restore left in that cw-init's :data:`GIVEN_VARIABLE`.
     """
     if init is None:
@@ -109,10 +123,10 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
 
 
 def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
-    """Return the paths of the standard streams that root had opened for the job. An older snapshot does not
-    say, so every stream that root can have opened counts.
+    """Return, from a tree's metadata, the paths of the files that root had opened as the job's stdin, stdout
+    or stderr. An older snapshot does not list them; then stdin counts, and with `by_pid` all three do.
 
-    :param by_pid: the job was not started by `run`.
+    :param by_pid: the job was not started by `cw-snapshot run`.
     """
     streams = [path for fd, path in metadata.get("stdio", {}).items() if by_pid or fd == "0"]
     return list(metadata.get(GIVEN, streams))

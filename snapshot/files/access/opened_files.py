@@ -1,8 +1,9 @@
-"""Makes sure that criu opens the job's files and no others.
+"""Makes sure that in a restore criu opens the job's files and no others.
 
-criu opens them by name, as root, and follows links. So the names are checked once more just before it starts,
-and what it did open is checked while it still holds the tasks. A user who swaps a name in between loses the
-restore and gains nothing. Both checks are made as the job's owner (:mod:`.owner`).
+criu opens them by path, as root, and follows symbolic links. So the paths are checked just before criu
+starts, and the files that it did open are checked before the restored processes run. If a user swaps a file
+in between, the restore fails, and the user gains no access. Both checks are made with the credentials of the
+job's owner (:mod:`.owner`).
 """
 
 from __future__ import annotations
@@ -56,8 +57,9 @@ class OpenedFiles:
         file id.
         """
         self._reached: dict[tuple[int, int, int], tuple[int, int]] = {}
-        """The ctime and the granted access of each file that the job's owner could open before criu started,
-        by criu's file id, device and inode.
+        """What we saw of each file that the job's owner could open before criu started: maps (criu's file id,
+        device, inode) to (ctime, granted bits of access(2)). If both are the same after criu has opened the
+        file, its permissions usually need no second check.
         """
         self._inside: set[tuple[int, int, int]] = set()
         self._watches: dict[int, dict[int, str]] = {}
@@ -87,10 +89,13 @@ class OpenedFiles:
         access.call(lambda: self._check_names(plain, working, watching))
 
     def _watch_paths(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
-        """Return the file id, watch descriptor and path of each inotify watch whose path must be checked. The
-        empty file that we substitute for a missing watched file is included only in a sandbox, where it
-        belongs to the job's owner. Its watch descriptor is given as 0, because criu may use a deleted file of
-        the job's instead.
+        """Return, for each inotify watch whose path the job's owner must be able to read, criu's id of the
+        inotify descriptor, the watch's number (wd) and the path.
+
+        A watch whose file is gone points at an empty substitute that we have made. That is checked only in a
+        container that an ordinary user has created, where the substitute belongs to the job's owner. Its
+        number is given as 0, which matches no watch, because criu may put the watch on a deleted file of the
+        job's instead.
         """
         found = []
         for entry in entries:
@@ -122,8 +127,9 @@ class OpenedFiles:
                 self._watches.setdefault(file_id, {})[number] = path
 
     def _check_name(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
-        """Check that the owner may open a path. Returns the resolved path if a user can change where it
-        leads, or if `always`; else "".
+        """Raise `FilesDifferError` unless the job's owner may open a path with the `wanted` access. Returns
+        the resolved path if it must be checked again after criu has opened it, because a user could redirect
+        it meanwhile, or if `always`; else "".
         """
         try:
             with self._access.hold(path, wanted, may_run=True) as held:
@@ -142,8 +148,8 @@ class OpenedFiles:
             return "" if path.startswith("/dev/pts/") else path
 
     def _is_execute_only(self, fd: int, path: str, wanted: int) -> bool:
-        """Return whether the owner may only execute a file, in which case the job must not get a descriptor
-        of it.
+        """Return whether the job's owner may execute a file but not read it. The job may then map the file,
+        but must not get a descriptor of it.
         """
         try:
             self._access.require(fd, path, wanted)
@@ -156,10 +162,10 @@ class OpenedFiles:
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
-        """Check that the restored tasks hold exactly the files that were checked before, and raise
-        `FilesDifferError` if not.
+        """Check that the files which criu has opened for the restored processes are those whose paths were
+        checked before criu started, and raise `FilesDifferError` if not.
 
-        :param pids: each task's pid in our namespace, by its pid in the images.
+        :param pids: maps each process's pid in criu's images to its pid in this process's pid namespace.
         """
         held: dict[tuple[int, int, int, int, bool], Path] = {}
         watching: dict[int, str] = {}
@@ -230,7 +236,9 @@ class OpenedFiles:
                 raise FilesDifferError(count=len(lines), evidence=lines)
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
-        """Yield the id of each file that a task holds, with the name of its link in /proc/PID."""
+        """Yield criu's file id for each file that a restored process has open, mapped or as its working
+        directory, with the name of the link to it in /proc/PID, such as `fd/3`.
+        """
         (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
         if (table := self._folder / f"fdinfo-{ids.files_id}.img").exists():
             for one in images.load(table, "fdinfo", "fdinfo_entry"):

@@ -1,6 +1,7 @@
 """Asks the kernel what a job's owner may do with the job's files, and runs file operations as that owner.
 
-criu opens files as root. Without this, a job would get whatever has the name of one of its files by then.
+In a restore, criu opens files by path, as root. Without these checks, a job would get any file that has been
+put at one of its paths since the snapshot, even one that its owner may not read.
 """
 
 from __future__ import annotations
@@ -37,10 +38,11 @@ class OwnerAccess:
 
     :param uid: the owner's uid. For a container it is ignored, and the credentials of the container's process
         count.
-    :param given: the standard streams that root has opened for the job, outside containers.
+    :param given: the paths of the files that root has opened as the job's stdin, stdout or stderr, which the
+        job may keep; ignored for a container.
     :param log: the job's log in the state directory.
-    :param trust: skip the checks (`restore --trust`). This has no effect in a sandbox, whose user can mount
-        any file anywhere.
+    :param trust: skip the checks (`restore --trust`). This has no effect in a container that an ordinary user
+        has created, since that user can mount any file anywhere in it.
     :raises ProcessGoneError: the container has ended.
     """
 
@@ -50,7 +52,9 @@ class OwnerAccess:
         self.root = root
         self.sandbox = isinstance(root, ContainerRoot) and bool(root.user and root.user[0])
         self.who: Credentials | None = None
-        """The owner's credentials; None if the restore may do whatever root may."""
+        """The credentials of the job's owner, with which files are checked and opened; None if the restore
+        keeps root's rights, as for root's own jobs or with `--trust`.
+        """
         if isinstance(root, ContainerRoot):
             given, log = (), None
             if self.sandbox or not (trust or root.user):
@@ -115,8 +119,8 @@ class OwnerAccess:
         return DeniedError(f"uid {self.who.uid} may not {what} ({error.strerror}); {fix}")
 
     def is_supplied_by_root(self, path: str, wanted: int = os.W_OK) -> bool:
-        """Return whether root supplied the file to the job, which then keeps it whatever the owner's rights
-        are.
+        """Return whether a file is one that root gave to the job, such as its log, its stdin or a copy of a
+        library. A restore gives such a file back even if the job's owner may not open it.
         """
         if self.who is None or self.sandbox:
             return False
@@ -219,7 +223,9 @@ class OwnerAccess:
         return self.why_cannot_create(target) or (source and self.why_cannot_open(source, os.R_OK))
 
     def refusals(self, opens: Mapping[str, int]) -> list[FileDecision]:
-        """Return a refusal for each path that the owner may not open with the access given for it."""
+        """Return a refusal for each path that the job's owner may not open. `opens` maps each path to the
+        access (bits of access(2)) that the job needs.
+        """
         whys = (
             self.call(lambda: [*map(self.why_cannot_open, opens, opens.values())])
             if self.who and opens

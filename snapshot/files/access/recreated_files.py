@@ -1,8 +1,9 @@
 """Has criu recreate a job's unix sockets and deleted files as the job's owner, not as root.
 
-criu_cow_c/restore/as_user.c switches its credentials for these calls. This module adapts the images to what
-that user can create. A job may hold a deleted file that its owner can't recreate, such as a library that was
-updated: that comes back in another folder, since nobody needs its name.
+Our library in criu switches to the owner's credentials for these system calls (criu_cow_c/restore/as_user.c).
+This module adapts criu's images to what that user can create. A job may hold a deleted file that its owner
+can't recreate, such as a system library that was updated. That file is recreated in another folder, which
+does no harm because it is deleted again at once.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ def _require_folder(path: str | Path, root: Root) -> None:
 
 
 def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDecision]:
-    """Return a refusal for each socket path that the owner may not bind. Nothing is changed."""
+    """Return a refusal for each of the job's unix sockets whose path the job's owner may not create. Nothing
+    is changed.
+    """
     sockets = [place.path for place in places if place.need is PathKind.SOCKET]
     whys = access.call(lambda: [*map(access.why_cannot_create, sockets)]) if sockets else []
     named = zip(sockets, whys, strict=True)
@@ -62,7 +65,9 @@ def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDe
 
 
 def folders(folder: Path, uid: int) -> list[str]:
-    """Return the folders in which criu will create a socket, or a deleted file that belongs to this user."""
+    """Return the folders in which a restore of criu's images in `folder` will bind a unix socket, or recreate
+    a deleted file that belongs to user `uid`.
+    """
     numbers, found = ghosts.ghost_ids(folder), []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.id in numbers and ghosts.read_header(folder, numbers[entry.id]).uid == uid:
@@ -84,14 +89,15 @@ class RecreatedFiles:
     def __init__(self, folder: Path, access: OwnerAccess, own: Path) -> None:
         self._folder, self._root, self._who = folder, access.root, access.who
         self._token = f"cw-deleted.{secrets.token_hex(8)}"
-        """The random name of the temporary folder for deleted files that the job's owner can't recreate. criu
-        keeps root's rights below that folder, so no snapshot may be able to name it.
+        """The name of the temporary folder in which criu recreates, as root, the deleted files that the job's
+        owner can't recreate. It is random, so that a forged snapshot can't name a path below it and have that
+        created as root.
         """
         self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
 
     def adapt_images(self) -> None:
-        """Change the owners, modes and paths in criu's images that the job's owner could not create as they
-        are.
+        """Edit the job's unix sockets and deleted files in criu's images so that the job's owner can create
+        them: replace any uid, gid, mode or path that this user could not set.
         """
         if (who := self._who) is None:
             return
@@ -140,8 +146,9 @@ class RecreatedFiles:
             ghosts.replace_header(self._folder, number, ghost)
 
     def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:
-        """Return the path with root's symbolic links resolved, since a user's restore would not follow them;
-        "" if the owner can't create it.
+        """Return the path at which the job's owner (`who`) can recreate the deleted file `name`; "" if they
+        can't. Symbolic links that belong to root are resolved in it, since criu follows no links in a user's
+        restore.
         """
         above = ghosts.nearest_folder(Path(name), self._root)
         try:
@@ -176,15 +183,18 @@ class RecreatedFiles:
             raise CriuStayedRootError
 
     def remove(self) -> None:
-        """Remove the temporary folder for deleted files. Call it after criu has exited."""
+        """Remove the temporary folder in which criu recreated those of the job's deleted files that the owner
+        could not create in their own folders. Call it after criu has exited.
+        """
         if self._spare:
             with suppress(OSError):
                 shutil.rmtree(self._spare)
 
 
 def _assign_owner(perms: Any, who: Credentials) -> None:
-    """Set a file's uid and gid to those of user `who`, where that user could not chown it to the recorded
-    ones. A replaced group gets the permission bits of "others".
+    """In criu's entry for a socket or deleted file (`perms`), replace a uid or gid that user `who` could not
+    chown the file to with that user's own. If the group is replaced, it gets only the permissions of
+    "others", so that nobody gains access.
     """
     if who.capabilities & _CHOWN:
         return

@@ -16,13 +16,14 @@ _IN_DELETE_SELF = 0x400
 
 
 def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]) -> Iterator[str]:
-    """Yield a message for each watch that is on another file, or on one that the owner may not read. Call it
-    within :meth:`OwnerAccess.call`.
+    """Yield a message for each restored inotify watch that is not on the file at its expected path, or is on
+    one that the job's owner may not read. Call it within :meth:`OwnerAccess.call`.
 
-    We watch each file ourselves, because on btrfs and overlayfs stat(2) shows other numbers than fdinfo.
+    To identify the expected file we add a watch on it ourselves and compare the two fdinfo lines, because on
+    btrfs and overlayfs stat(2) shows other device and inode numbers than fdinfo.
 
-    :param fdinfo: of the job's inotify descriptor.
-    :param paths: the expected path of each watch descriptor.
+    :param fdinfo: the text of /proc/PID/fdinfo for the job's inotify descriptor.
+    :param paths: the expected path of each watch, by its number (wd).
     """
     with as_ourselves():  # it would count against the owner's limits
         ours = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")

@@ -54,9 +54,13 @@ class WritableAreas:
         self.carried: list[str] = []
         self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
         self.left_out: list[str] = []
-        """Writable mounts that are not stored, though they may vanish with the container."""
+        """The mount points of the container's writable mounts whose files the snapshot does not store, though
+        they may vanish with the container. Preflight warns about each.
+        """
         self.own_dev = False
-        """Whether /dev is a tmpfs of this container's."""
+        """Whether the container's /dev is a tmpfs that is mounted only in this container, and so vanishes
+        with it.
+        """
         for point, mount in sorted(visible.items()):
             if mount.read_only or point.startswith(KERNEL_FS_PREFIXES) or is_hook_folder(point):
                 continue

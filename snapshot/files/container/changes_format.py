@@ -61,7 +61,9 @@ class ChangeEntry:
     mtime_ns: int = 0
     size: int = 0
     target: str = ""
-    """A symbolic link's text, or the path of the earlier file that a hard link shares."""
+    """For a symbolic link, the path that it points to. For a hard link, another path of the same file, which
+    comes earlier in the snapshot's list of the container's files.
+    """
     extents: tuple[tuple[int, int, int], ...] = ()
     """Where the snapshot has a file's bytes, holes left out. Each extent is an offset in the file, an offset
     in :data:`DATA` (the contents of all the container's files, concatenated), and a length.
@@ -80,8 +82,8 @@ class ChangesSummary:
     """The paths of the files that the container has written and that the job has open or mapped."""
     entries: int
     bytes: int
-    """The size of the stream :data:`DATA`, which has the contents of the files that the container has
-    written. A snapshot omits that stream if it is empty.
+    """The size in bytes of the concatenated contents of the files that the container has written, which the
+    snapshot stores under the name :data:`DATA`. If it is 0, nothing is stored under that name.
     """
     origin: str
     """The inode number and creation time of the container's root folder; empty if unknown. It shows whether a
@@ -119,9 +121,12 @@ def streams_of(metadata: Mapping[str, Any]) -> set[str]:
 
 
 def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
-    """Encode the files that a container has written as two byte streams, a list and the contents, and return
-    the non-empty ones by name. Each run of file data starts on a page boundary, so that unchanged files
-    deduplicate wherever they land.
+    """Encode the files that a container has written as two blobs: a list of their paths and attributes, and
+    their concatenated contents. Returns those that are not empty, by the name under which the snapshot stores
+    each.
+
+    In the contents, each range of a file's data starts on a page boundary, so that an unchanged file is
+    deduplicated whatever its position.
     """
     lines, parts, end = [], [], 0
     names = [field.name for field in fields(ChangeEntry)]

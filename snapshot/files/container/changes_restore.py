@@ -1,8 +1,9 @@
 """Writes the files that the snapshot's container had changed into a new container.
 
-Nothing can bring back a file of the image once it is overwritten or deleted. So a restore first marks the
-container with the time, in an attribute that only the host's root can see or change. If it fails and can't
-undo everything, the mark stays, and a later restore must overwrite all that has changed since, or refuse.
+A file of the container's image can't be brought back once a restore has overwritten or deleted it. So a
+restore first records its start time in an extended attribute of the container, which only the host's root can
+see or change. If it fails and can't undo everything, the attribute stays. A later restore into that container
+is then refused, unless it overwrites every file that has changed since that time.
 """
 
 from __future__ import annotations
@@ -75,7 +76,9 @@ class RestoredChanges:
         attribute there; 0 if it recorded none.
         """
         self.held = frozenset(path for path in self._summary.held if not is_hook_folder(path))
-        """The job's open files that :meth:`write` creates."""
+        """The paths of the files that the old container had written and that the job has open or mapped.
+        :meth:`write` recreates them from the snapshot.
+        """
 
     def plan(self) -> list[Finding]:
         """Check that the files which the old container had written can be restored into this one, and return
@@ -124,13 +127,15 @@ class RestoredChanges:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
 
     def as_written(self, record: FileRecord) -> FileRecord:
-        """Return a file's record with the inode number that it got from :meth:`write`."""
+        """Return the record of a job's file with the inode number that the file got when :meth:`write`
+        recreated it in this container.
+        """
         assert self._writer is not None, "write() comes first"
         return replace(record, ino=self._writer.inodes.get(record.path, record.ino))
 
     def undo(self) -> None:
-        """After a failed restore, remove the files that it added to the container. If nothing else there has
-        changed, the container counts as unused again.
+        """After a failed restore, remove the files that it added to the container. If that undoes all its
+        changes, also clear the extended attribute that would warn a later restore of leftovers.
         """
         if (writer := self._writer) is None:
             return
@@ -150,7 +155,9 @@ class RestoredChanges:
                 self._mark(_BEGUN, 0)
 
     def end(self, *, running: bool) -> None:
-        """Close our handles on the container, and mark it as used if the job runs.
+        """Close our descriptors of the container's mounts. After a successful restore, also record in an
+        extended attribute that a job has run there, so that a later restore does not silently overwrite that
+        job's files.
 
         :param running: the restore succeeded, and the job runs.
         """
@@ -172,8 +179,9 @@ class RestoredChanges:
         return self._writer
 
     def _next_tick(self) -> int:
-        """Wait for the file system's clock, which advances in steps, to pass every change so far, and return
-        its time.
+        """Wait until the coarse clock that stamps the container's files advances, and return its new time in
+        nanoseconds. Every earlier change then has a smaller ctime, so the restore's own changes can be told
+        apart.
         """
         first = now = self._mark(_BEGUN, 0)
         while first and now == first:
@@ -183,8 +191,9 @@ class RestoredChanges:
         return now
 
     def _outside_mounts(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
-        """Return the snapshot's paths without the folders and deletions that a mount of the new container
-        hides. Refuses the restore if a mount hides any other file of the snapshot.
+        """Return the snapshot's list of the paths that the old container had changed, without those that a
+        mount of the new container covers. Only folders and deletions may be dropped this way: if a mount
+        covers a stored file, the restore is refused.
         """
         points = self._areas.points
         hidden = {path for path in entries if path in points or not self._areas.is_stored(path)}

@@ -52,7 +52,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 MAX_ENTRIES = 100_000
 MAX_BYTES = 4 << 30
 _MEMORY_DIVISOR = 4
-"""The copy of a container's files, which we hold in memory, may use our available memory divided by this."""
+"""The divisor that limits the copy of a container's written files, which a take holds in memory: 4 allows it
+a quarter of the memory that is available to this process.
+"""
 _SLOW_BYTES = 64 << 20
 """Preflight warns if more than this many bytes of a container's files must be read in the pause. Reading this
 much takes about as long as criu needs for a small job.
@@ -91,7 +93,9 @@ class _EntryCopy:
 
 @dataclass(slots=True)
 class _PrefetchedFolder:
-    """A folder that was read completely before the pause, arranged so that the pause can check it quickly."""
+    """A container's folder whose files were all copied before the pause, with the ctime of each. The scan in
+    the pause only compares these ctimes, and reuses the copies if none has changed.
+    """
 
     itself: _EntryCopy
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
@@ -124,7 +128,9 @@ class _ChangeScan:
     linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
     devices: list[str] = field(default_factory=list)
     read_in_pause: dict[str, int] = field(default_factory=dict)
-    """The sizes of the files that must be read in the pause."""
+    """Maps the path of each of the container's files that must be read in the pause to its size in bytes.
+    These are the files that could change without a new ctime, so an earlier copy can't be trusted.
+    """
     spent: int = 0
     names: int = 0
     at: str = "/"
@@ -172,9 +178,11 @@ class _ChangeScan:
         return found
 
     def _reuse_folder(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
-        """Reuse what the scan before the pause found for an unchanged folder, and return its subfolders; None
-        if it has changed. The folder's own ctime shows whether names came or went, also on an overlay, where
-        it is the upper folder's.
+        """If a container's folder is unchanged since the scan before the pause, adopt that scan's copies of
+        its files, and return its subfolders; else return None.
+
+        The folder's own ctime shows whether files were added or removed. That holds on an overlay too, which
+        reports the ctime of the folder in its upper layer.
         """
         if (folder := self.folders.get(path)) is None:
             return None
@@ -249,10 +257,13 @@ class _ChangeScan:
         return None  # criu binds the job's sockets itself
 
     def _ctime_is_reliable(self, now: os.stat_result) -> bool:
-        """Return whether any change to a file on a disk will show in its ctime.
+        """Return whether any later change to a file on a disk will show in its ctime, so that a copy made
+        before the pause can be trusted while the ctime stays the same.
 
-        Only the first store to a mapped page sets it (mm/filemap.c, filemap_page_mkwrite): either we know the
-        mapping, or that store came after `begun_ns`. On a tmpfs, no store need set it.
+        Through a mapping, only the first store to a page sets the ctime (mm/filemap.c, filemap_page_mkwrite).
+        So the file must not be among the job's known mappings, and its ctime must be older than the take,
+        which rules out stores through a newer mapping. This does not hold on a tmpfs, where even the first
+        store need not set the ctime.
         """
         return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
 
@@ -341,7 +352,9 @@ class TakenChanges:
         as_its_user(self._root, lambda: one.run(self._root, self._areas))
 
     def preflight(self) -> list[Finding]:
-        """Return findings about files that can't be stored, or that lengthen the pause. No file is read."""
+        """Return findings about files that the container has written and that a snapshot can't store, or that
+        would lengthen the pause. The files are listed, but not read.
+        """
         what = "closed files in an emptyDir, or in a root folder that is no runtime's overlay, are not stored"
         fix = "if the job needs them, the new container must have them before the restore"
         found = [
@@ -363,10 +376,11 @@ class TakenChanges:
         return found + self._reported
 
     def prefetch(self, mapped: Iterable[str]) -> None:
-        """Read, while the job runs, the files whose ctime would show a later change. Raises
+        """Copy, while the job still runs, those of the container's written files whose ctime would show a
+        later change. The pause then need not read them unless they have changed. Raises
         :class:`ChangesNotCarriedError`.
 
-        :param mapped: the files that the job can change without a trace in their ctime.
+        :param mapped: the paths of the files that the job has mapped, and so can change without a new ctime.
         """
         inodes = set()
         for path in mapped:
@@ -395,7 +409,9 @@ class TakenChanges:
         return path in self._last.copies
 
     def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
-        """Return the record of a changed file, completed with its stat(2) from the pause."""
+        """Return the record of a file that the container has written, with the owner, mtime and inode that
+        stat(2) showed in the pause.
+        """
         return with_stat(record, self._last.copies[record.path].stat)
 
     def streams(self, held: Collection[str] = ()) -> dict[str, FileContents]:
@@ -415,8 +431,9 @@ class TakenChanges:
         return streams
 
     def findings(self) -> list[Finding]:
-        """Return warnings about files that won't be restored exactly, unless :meth:`preflight` has reported
-        them.
+        """Return a warning for each file that the container has written and that a restore won't bring back
+        exactly, such as one that loses its setuid bit. Those that :meth:`preflight` has reported are left
+        out.
         """
         return [finding for finding in self._last.losses() if finding not in self._reported]
 

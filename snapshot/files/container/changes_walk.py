@@ -1,8 +1,8 @@
-"""Lists what a container has written.
+"""Lists the files that a container has created, changed or deleted.
 
-An overlay's upper folder only says which names to look at (Documentation/filesystems/overlayfs.rst).
-Attributes and contents come from the container's own view, so whiteouts and metadata-only copies need no
-decoding.
+For an overlay, its upper layer is read only to learn which paths have changed
+(Documentation/filesystems/overlayfs.rst). Their attributes and contents are read through the container's own
+mount, so we need not decode whiteouts and metadata-only copies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY
 VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
-"""The errors which mean that a name was deleted, or has become a link or a mount point, since it
-was listed.
+"""The errno values which mean that a container's file was deleted, or has become a symbolic link or a mount
+point, between our listing its folder and opening it. Such a file is skipped.
 """
 FolderShortcut = Callable[[str, int, str], list[tuple[str, bool]] | None]
 """A callback that lets :func:`walk` skip listing a folder. It gets the folder's path, a descriptor of its
@@ -38,7 +38,9 @@ class WalkedEntry(NamedTuple):
     stat: os.stat_result
     """The result of lstat(2); for a deleted name, that of the overlay's whiteout."""
     folder: int
-    """A descriptor of its folder, valid until the walk continues."""
+    """An open descriptor of the folder that contains this file. It is valid only until :func:`walk` is asked
+    for the next file.
+    """
     name: str
     deleted: bool = False
     opaque: bool = False

@@ -28,16 +28,20 @@ class ChangeWriter:
         self._areas = areas
         self._tops = tops
         self.added: list[str] = []
-        """The paths that did not exist before we wrote them."""
+        """The paths that the restore has created in the container where nothing was before. A failed restore
+        removes them again.
+        """
         self.found: set[str] = set()
-        """The folders that were there already, with the right owner and mode."""
+        """The paths of the snapshot's folders that the new container had already, with the right owner and
+        mode. A failed restore has nothing to undo for them.
+        """
         self.inodes: dict[str, int] = {}
         """The inode number of each file that we created, by path."""
 
     @contextmanager
     def _parent(self, path: str) -> Iterator[tuple[int, str]]:
-        """Yield a descriptor of a path's folder, and the path's last component. Errors name the
-        whole path.
+        """Yield a descriptor of the container's folder that contains `path`, and the path's last component.
+        An OSError in the block is raised again with the whole path as its file name.
         """
         parent, _, name = path.rpartition("/")
         area = innermost(parent, self._areas.points)
@@ -48,7 +52,7 @@ class ChangeWriter:
             raise OSError(error.errno, error.strerror, path) from None
 
     def rename(self, path: str, new_name: str) -> None:
-        """Give a path another name in its folder."""
+        """Rename the container's file at `path` to `new_name`, within the same folder."""
         with self._parent(path) as (folder, name):
             os.rename(name, new_name, src_dir_fd=folder, dst_dir_fd=folder)
 
@@ -120,7 +124,9 @@ class ChangeWriter:
             return [f"{path}/{child}" for child in os.listdir(fd)]
 
     def remove(self, top: str) -> None:
-        """Remove a name with all below it, except mounts and the folders that lead to them."""
+        """Delete the container's file or folder at `top`, recursively. Mount points and the folders that lead
+        to them stay.
+        """
         pending, folders = [top], []
         while pending:
             if (path := pending.pop()) in self._areas.points:

@@ -10,16 +10,17 @@ from cw_snapshot.snapshot.files.container.changes_format import ChangeEntry, Cha
 from cw_snapshot.snapshot.runtimes import injected_files
 
 _HOOKS_NS = 60 * 10**9
-"""The time within which all OCI hooks of a container are assumed to run, in nanoseconds. An ld.so.cache that
-was written this close to a hook's file may be a hook's too.
+"""The time within which all OCI hooks of a container are assumed to run, in nanoseconds. If the mtime of the
+container's ld.so.cache is this close to that of a file which a hook wrote, a hook may have written the cache
+too.
 """
 
 
 def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) -> set[str]:
-    """Return the paths that the runtime's hooks wrote. A take leaves them out, and a restore ignores them in
-    older snapshots.
+    """Of the paths that a container has written (`entries`), return those that its runtime's OCI hooks wrote,
+    not the job. A take leaves them out, and a restore ignores them in older snapshots.
 
-    :param held: the files that the job has open or mapped. They must come back whoever wrote them.
+    :param held: the files that the job has open or mapped. They must be restored, whoever wrote them.
     """
     found = {
         path

@@ -44,8 +44,8 @@ class StoredBuild:
     """One build of our NCCL and RDMA libraries, of which a snapshot stores a copy."""
 
     folder: str
-    """The folder from which the job loaded these libraries: `builds/HASH` beside cw-standby, or for jobs of
-    earlier releases cw-standby's own folder.
+    """The folder from which the job loaded this build of our NCCL and RDMA libraries: `builds/HASH` beside
+    cw-standby, or cw-standby's own folder if an earlier release started the job.
     """
     name: str
     sizes: dict[str, int]
@@ -133,10 +133,12 @@ class RestoredStandbyLibraries:
         self._root = root
         self._needed: dict[str, tuple[StoredBuild, LibraryBuilds]] = {}
         self.moved: dict[str, str] = {}
-        """The path that each library has on this node, by its path in the snapshot."""
+        """Maps the path that each of our NCCL and RDMA libraries had at the snapshot to its path in the new
+        container.
+        """
         self.supplied: set[int] = set()
-        """criu's file ids of the libraries that :meth:`supply` provides. The restore need not compare these
-        files with the snapshot.
+        """The ids, in criu's files.img, of our NCCL and RDMA libraries that :meth:`supply` installs from the
+        snapshot. The restore need not check that these files are unchanged.
         """
         carried = {build.folder: build for build in stored_builds(metadata)}
         for record, folder, name in _own_libraries(records):

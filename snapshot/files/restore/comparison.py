@@ -83,7 +83,10 @@ def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
 
 
 def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
-    """Return why root must not give the job this file in place of the recorded one, or "" if it may."""
+    """Return why the file that is now at a recorded path (`now` is its stat) must not be given to the job,
+    such as that it belongs to another user; "" if it may be. criu would open it as root, whoever has put it
+    there.
+    """
     if not record.ino:
         return ""  # the take could not inspect it
     if not record.writable and now.st_uid == 0 and now.st_mode & stat.S_IROTH:
@@ -130,8 +133,8 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
 
 
 def folder_gone(path: str, root: Root) -> bool:
-    """Return whether a file's folder is missing, and was not in /tmp, /run or on a tmpfs, where that is to be
-    expected.
+    """Return whether the folder of a job's file is missing unexpectedly, as when a volume is not mounted. A
+    folder in /tmp, /run or on a tmpfs does not count, since those vanish routinely.
     """
     nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
     return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
@@ -146,7 +149,9 @@ def _exists(path: Path, root: Root) -> bool:
 
 
 def outputs_of(stdio: Mapping[str, str]) -> set[str]:
-    """Return the targets of stdout and stderr, given the link texts of descriptors 0, 1 and 2."""
+    """Return the paths to which a process's stdout and stderr go. `stdio` maps "0", "1" and "2" to the
+    targets of these links in /proc/PID/fd.
+    """
     return {target for fd, target in stdio.items() if fd != "0"}
 
 

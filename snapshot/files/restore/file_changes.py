@@ -1,7 +1,8 @@
 """Creates, truncates or replaces a job's files as a restore has decided, and adapts criu's images to match.
 
-The job's user may rename things meanwhile, so every change goes through a descriptor. A new file gets its
-name last: a killed restore never replaces a whole file with a partial one.
+The job's user may rename files and folders meanwhile, so every change goes through a descriptor, not a path.
+A new file is written under a temporary name and renamed when complete, so a restore that is killed never
+leaves a partial file in place of a whole one.
 """
 
 from __future__ import annotations
@@ -42,11 +43,15 @@ _Fill = Callable[[int], None]
 
 @dataclass(frozen=True, slots=True)
 class ImageEdit:
-    """A change to one regular file's entry in files.img."""
+    """A change to what criu's images (files.img) say about one regular file: its path, its offset, or whether
+    criu checks its size and mode.
+    """
 
     name: str | None = None
     any_size: bool = False
-    """Let criu accept the file with any size and mode."""
+    """Whether to remove the file's size and mode from criu's images, so that criu does not refuse a file in
+    which they have changed.
+    """
     pos: int | None = None
 
 
@@ -60,13 +65,14 @@ def apply(
     own: Path | None = None,
     root: Root = ROOT,
 ) -> dict[int, ImageEdit]:
-    """Create, truncate, rewrite or redirect each file as was decided.
+    """Create, truncate, replace or copy each of the job's files, as the restore has decided.
 
-    :param tag: goes into the names of the backups saved next to a file.
+    :param tag: a text that goes into the names of the backups saved next to a file.
     :param own: the incarnation's folder, which gets the snapshot's copies of our own binaries (cw-ranks and
         our libraries).
-    :param notes: receives a line for each action immediately, because the next one may fail.
-    :returns: what must change in the images, by file id.
+    :param notes: receives a line for the user right after each change, so that it is reported even if the
+        next one fails.
+    :returns: the edits that criu's images need to match, by criu's file id.
     """
     edits: dict[int, ImageEdit] = {}
     done: set[str] = set()
@@ -95,8 +101,9 @@ def apply(
 
 
 def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
-    """Return an unused path for the snapshot's copy of one of our binaries. A job may map two builds of a
-    library: its snapshot's, and the installed one in newer processes.
+    """Return an unused path below `own` for the snapshot's copy of cw-ranks or of one of our libraries. Two
+    copies may have the same `name`: after an earlier restore, a job's old processes map that snapshot's
+    build, and its newer ones the installed build.
     """
     usual = own / "native" / name
     return own / str(len(taken)) / "native" / name if usual in taken else usual
@@ -151,7 +158,9 @@ def backup_name(path: str | Path, tag: str, root: Root = ROOT) -> str:
 
 
 def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
-    """Add a suffix to the name, plus a number if that exists, so that no backup is overwritten."""
+    """Return an unused path for a backup of the file `beside`: its name plus `suffix`, plus a number if that
+    exists already.
+    """
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number, found = 1, path
     while exists(found, root):
@@ -162,7 +171,10 @@ def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
 
 @contextmanager
 def _hold_regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> Iterator[PathHandle]:
-    """Yield an O_PATH handle of a regular file, after checking its owner and, if given, its `inode`."""
+    """Yield an O_PATH handle of one of the job's regular files. Raises `FilesDifferError` if it has been
+    replaced during the restore: its owner does not fit `record`, or its inode number is not `inode` (if
+    given).
+    """
     with open_path(path, root) as file:
         now = file.stat
         if not stat.S_ISREG(now.st_mode) or why_wrong_owner(record, now) or inode not in (0, now.st_ino):
@@ -225,7 +237,9 @@ def create(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str 
 
 
 def edit_images(folder: Path, edits: dict[int, ImageEdit]) -> None:
-    """Apply edits to files.img in `folder`."""
+    """Change the paths, offsets and size checks of the job's files in criu's images in `folder`. `edits` has
+    the change for each of criu's file ids.
+    """
     if not edits:
         return
     path = folder / "files.img"

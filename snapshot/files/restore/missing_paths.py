@@ -1,7 +1,7 @@
 """Recreates, before a restore, the folders and FIFOs that criu needs and that vanished with the job.
 
 We recreate only what the job evidently created itself, and only in /tmp, /run and /dev/shm. If anything else
-is missing, the restore is refused before a task exists.
+is missing, the restore is refused before any process is created.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
     """Decide for each folder, FIFO and socket path that criu needs whether it is usable, must be recreated,
     or blocks the restore. Nothing is changed.
 
-    :param owner: the uid of the job's owner. An earlier restore may have recreated another user's path with
-        that uid.
+    :param owner: the uid of the job's owner. A path may belong to this uid even if it was another user's at
+        the snapshot, because an earlier restore may have recreated it.
     """
     listeners = unix_listeners(pid_inside(root))
     decisions = []
@@ -93,9 +93,11 @@ def _as_file(place: RequiredPath) -> FileRecord:
 def create_missing(
     places: Sequence[RequiredPath], decisions: Sequence[FileDecision], notes: list[str], root: Root = ROOT
 ) -> None:
-    """Create the missing folders and FIFOs as decided, with their owner and mode.
+    """Create those of the job's missing folders and FIFOs that the restore has decided to recreate, with the
+    owner and mode that they had.
 
-    :param notes: receives a line for each path immediately, because the next one may fail.
+    :param notes: receives a line for the user right after each is created, so that it is reported even if the
+        next one fails.
     """
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them

@@ -1,11 +1,15 @@
 """Decides what a restore does with each file of the job. No I/O.
 
-A file must be what it was at the snapshot, or the restore is refused before a task exists, unless the user
-chose what to do. Four exceptions: a file opened for appending keeps its later lines, a missing file is
-recreated if its bytes are available, a log may start over, and a database's table of readers (such as
-SQLite's `-shm` file) that nobody uses is put back. No choice lets a job continue on a database or a
-half-written file that does not fit its memory. :mod:`.suggestions` adds to a refusal the choices that would
-work.
+A file must be as it was at the snapshot. Otherwise the restore is refused before any process is created,
+unless the user has chosen what to do with `--files`. There are four exceptions:
+
+- A file that is open for appending keeps what was added since.
+- A missing file is recreated if its bytes are available.
+- A missing log may start empty.
+- A database's table of readers (such as SQLite's `-shm` file) is put back if no process uses it.
+
+No value of `--files` lets a job continue on a changed database or half-written file, which would not match
+what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
 """
 
 from __future__ import annotations
@@ -30,15 +34,21 @@ _KINDS = {
 
 
 class FilePolicy(Enum):
-    """What to do with a writable file that has changed (`--files`)."""
+    """The values of `restore --files`: what to do with a file that the job writes and that has changed since
+    the snapshot.
+    """
 
     REFUSE = "refuse"
     REWIND = "rewind"
-    """Truncate a file that has grown to its size at the snapshot, and save the tail next to it."""
+    """Put a changed file back as it was at the snapshot, by truncating it or from the snapshot's copy. What
+    that removes is saved next to the file.
+    """
     KEEP = "keep"
     """Leave a changed file as it is now. If the job was writing at its end, it continues at the new end."""
     REDIRECT = "redirect"
-    """Give the job a copy, as of the snapshot, in another folder."""
+    """Leave the files that the job writes untouched, and give the restored job copies of them, as of the
+    snapshot, in another folder.
+    """
 
 
 class FileAction(Enum):
@@ -46,7 +56,9 @@ class FileAction(Enum):
 
     USE = "use"
     APPEND = "append"
-    """The file is used as it is, whatever its size."""
+    """The restored job gets the file as it is now, even if its size has changed since the snapshot, as with a
+    log that it appends to.
+    """
     CREATE = "create"
     """The missing file is recreated from the snapshot's copy, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
@@ -56,7 +68,9 @@ class FileAction(Enum):
     KEEP = "keep"
     REDIRECT = "redirect"
     OLD_COPY = "old-copy"
-    """A library is mapped from the snapshot's copy, in a folder of ours."""
+    """The job maps the snapshot's copy of a library, written into the state directory, in place of this
+    node's version.
+    """
     REFUSE = "refuse"
 
 
@@ -74,7 +88,9 @@ class CurrentFile:
     mtime_ns: int = 0
     build_id: str = ""
     same_prefix: bool | None = None
-    """Whether the file still starts with the bytes that the snapshot knows; None if unknown."""
+    """Whether the file still starts with the bytes that it had at the snapshot, judged by the recorded hash;
+    None if that can't be told.
+    """
     sqlite: bool = False
     renamed_to: str = ""
     """For a missing file: the path to which it was renamed, if it still starts with the bytes that it had at
@@ -109,17 +125,21 @@ class FileDecision:
     act: FileAction
     why: str = ""
     unproven: bool = False
-    """Whether the bytes that the file had at the snapshot could not be compared with its present ones."""
+    """Whether the restore only assumes that the file still starts with the bytes that it had at the snapshot,
+    because no full hash proves it. The user then gets a note.
+    """
     source: str = ""
-    """The path of the file from whose first bytes a missing file is recreated, if the snapshot has no copy:
-    the name that it was renamed to. Else empty.
+    """For a missing file that was renamed after the snapshot and is not stored in it: the file's new path.
+    The restore recreates the missing file from the first bytes there. Otherwise it is empty.
     """
     inode: int = 0
     """The inode number of the file that was at the path when the decision was made; 0 if there was none."""
 
     @property
     def creates(self) -> bool:
-        """Whether the restore creates a file with the record's owner and mode."""
+        """Whether the decision makes the restore create a new file, with the owner and mode that the job's
+        file had at the snapshot.
+        """
         new = (FileAction.CREATE, FileAction.CREATE_EMPTY, FileAction.REWRITE, FileAction.REDIRECT)
         return self.act in new or (self.act is FileAction.KEEP and not self.inode)
 
@@ -274,8 +294,8 @@ def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
 
 
 def _only_grew(record: FileRecord, now: CurrentFile, kind: FileKind) -> bool:
-    """Return whether the file still begins with its bytes of the snapshot. Without proof, that is assumed
-    only of logs and of files that are open for nothing but writing at their end.
+    """Return whether a file has at most been extended since the snapshot, so that truncating would restore
+    it. If no hash or mtime proves that, it is assumed only of logs and of files that the job can't overwrite.
     """
     if not now.exists or now.size < record.size:
         return False

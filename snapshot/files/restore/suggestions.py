@@ -1,5 +1,5 @@
-"""Adds to a refusal which values of `--files` would let the restore succeed, and what each would
-do. No I/O.
+"""Extends a restore's refusal of a changed file with the values of `--files` that would let the restore
+succeed, and with what each would do. No I/O.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ def with_suggestions(
     """Return a restore's decisions about the job's files under `policy`, the user's value of `--files`. Each
     refusal also names the other values that would work.
 
-    One value applies to all files. So a value is suggested only if it accepts every file that any value
-    accepts.
+    `--files` applies to all files at once. So a value is not suggested if it would refuse a file that some
+    other value accepts.
 
     :param outcomes: for each value of `--files`, the decision about each file, in the order of `kinds`.
     """

@@ -1,13 +1,14 @@
-"""Handles files that are open under a deleted name but still have another name.
+"""Handles files that are open under a deleted name but still have another name (hard link).
 
 glibc makes every named semaphore this way (sysdeps/pthread/sem_open.c): it creates sem.XXXXXX, links it to
 sem.NAME and deletes the first name, which /proc keeps showing. Programs that replace files atomically do the
 same, as do package managers that link their files out of a cache.
 
-criu would give such a file a link of its own, which is gone when the job resumes. Our library in criu makes
-none and records which file it was for (criu_cow_c/dump_fixes/unlinked_files.c). Here the file gets the name
-that it still has in the folder of the deleted one. If it has none and the job only reads it, the snapshot
-stores its bytes like those of a deleted file.
+criu would record such a file by a temporary hard link, `link_remap.N`, which is gone when the job resumes.
+Our library in criu creates no link, and notes which file it was meant for
+(criu_cow_c/dump_fixes/unlinked_files.c). This module then writes into criu's images the name that the file
+still has in the same folder. If it has none there and the job only reads it, the snapshot stores its bytes
+like those of a deleted file.
 
 On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
 stored too, but are copied in the pause: the job may write it.
@@ -15,8 +16,12 @@ stored too, but are copied in the pause: the job may write it.
 We look the names up before the pause and list them in the file `links` next to the images, one per line:
 
     named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
-    copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of that ghost
-    link N DEV INO SIZE MTIME       from criu: link_remap.N was to be this file
+    copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of deleted file number GHOST
+    link N DEV INO SIZE MTIME       from our library in criu: link_remap.N was meant for this file
+@@ snapshot/files/special/deleted_links.py:(_LINKED, _GHOST)
+Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
+restored: from a temporary hard link, or from a copy of its bytes in the images
+(criu/images/remap-file-path.proto).
 """
 
 from __future__ import annotations
@@ -52,8 +57,8 @@ _LINKED, _GHOST = 0, 1
 _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
 """Matches the name that NFS gives to a deleted open file (criu/files-reg.c, is_sillyrename_name)."""
 _FIRST_COPY = 1 << 16
-"""The base of the ids that we give to the copies of deleted files (ghost files) that we add to criu's images.
-criu counts its own from 1.
+"""The number above which we number the copies of deleted files that we add to criu's images. criu numbers its
+own copies from 1, so the two don't collide.
 """
 _MEMORY_DIVISOR = 4
 """A file whose name was deleted is copied into the snapshot only if its size is at most the available memory
@@ -77,7 +82,9 @@ class NamelessFileError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class LinkedFile:
-    """A file that a process has open or mapped by a deleted name, and that has another one."""
+    """A file that a process has open or mapped by a name that has been deleted, while another hard link to
+    the file still exists.
+    """
 
     identity: InodeId
     deleted: str
@@ -91,7 +98,9 @@ class LinkedFile:
     written: bool
     """Whether the process can change the file."""
     read: bool
-    """The process has a descriptor of the file, through which it would see others' changes."""
+    """Whether the process has a descriptor of the file, not just a mapping. If so, preflight warns when a
+    restore would give it a copy, in which it would not see other processes' changes.
+    """
 
 
 def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
@@ -137,7 +146,9 @@ def _is_deleted(name: str) -> bool:
 
 
 def _has_literal_name(pid: int, name: str, seen: os.stat_result) -> bool:
-    """Return whether " (deleted)" is really the end of the file's name, and not the kernel's remark."""
+    """Return whether a path from /proc that ends in " (deleted)" is really the file's name, and the suffix
+    was not added by the kernel to mark a deleted file.
+    """
     try:
         now = lstat_path(name, of_process(pid))
     except (OSError, ProcessGoneError):
@@ -180,8 +191,9 @@ def _is_utf8(name: str) -> bool:
 def findings(
     who: str, pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> Iterator[Finding]:
-    """Yield findings about files that a process holds by a deleted name, and that a snapshot can't capture as
-    they are.
+    """Yield a finding for each file that a process holds by a deleted name, and whose other hard links are
+    all in other folders, where we can't find them. It is a refusal if the snapshot can't store a copy
+    instead, and a warning if a descriptor would be restored on that copy.
     """
     for one in find(pid, descriptors, mappings):
         if _other_name_for(pid, one) is not None:
@@ -210,8 +222,9 @@ def _can_be_copied(one: LinkedFile) -> bool:
 
 
 def _link_command(pid: int, one: LinkedFile) -> str:
-    """Return a shell command that gives the file a name again. Both paths go through the process's /proc
-    entry, because the kernel links only within one mount.
+    """Return a shell command, for the fix in a finding, that gives a file a new hard link in the folder of
+    its deleted name. Its source and target both go through /proc/PID, because the kernel links only within
+    one mount.
     """
     root = PROC / str(pid) / "root"
     target = path_under(root, one.deleted)
@@ -250,8 +263,9 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
 
 
 def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
-    """Copy a deleted file into criu's images, after checking that `file` still leads to the inode `identity`.
-    The job's user could point it at what only root may read.
+    """Copy a deleted file into criu's images, after checking that the path `file` still leads to the device
+    and inode in `identity`. Otherwise the job's user could redirect that path, and have us copy a file that
+    only root may read.
     """
     fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
     try:

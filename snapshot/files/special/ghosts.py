@@ -101,10 +101,10 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
 
 
 def make_names_unique(folder: Path, tree: int) -> None:
-    """Give one tree's deleted files names that no other tree uses. criu recreates a ghost file under its old
-    name, so trees that share a file system would collide there.
+    """In criu's images, add a suffix for this tree to the paths of its deleted files. criu briefly recreates
+    each deleted file at its old path, so trees that share a file system would otherwise collide there.
 
-    :param tree: the tree's number in the job; tree 0 keeps its names.
+    :param tree: the tree's number in the job; tree 0 keeps its paths.
     """
     if not tree or not (deleted := images.remapped(folder)):
         return

@@ -1,5 +1,5 @@
-"""Warns about descriptor state that criu leaves out of a snapshot without failing. The running job
-keeps it.
+"""Warns about descriptor state that criu leaves out of a snapshot without failing, such as unread inotify
+events. Only a restored job lacks that state; the job that runs on after the take keeps it.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 _EVENTS = re.compile(r"The 0x([0-9a-f]+) inotify events will be dropped")
 _DATAGRAMS = re.compile(r"Read queue is dropped for socket ([0-9a-f]+)")
 _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
-"""Matches the warning of our library in criu about unread terminal bytes
-(criu_cow_c/dump_fixes/tty_queues.c).
+"""Matches the line in criu's log by which our library in criu reports a terminal whose unread bytes are not
+in the snapshot (criu_cow_c/dump_fixes/tty_queues.c).
 """
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job depends on that, take it at a moment when it has read them"

@@ -21,8 +21,9 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
 _MAX_INDEX_GAP = 32
-"""How far above the lowest free number in /dev/pts criu can restore a terminal (exclusive). It opens new
-terminals until the wanted number comes up (criu/tty.c, __pty_open_ptmx_index).
+"""How many pseudo-terminals criu opens at most to get a wanted number in /dev/pts (criu/tty.c,
+__pty_open_ptmx_index). So it can restore a terminal only if its number is less than this far above the lowest
+free one.
 """
 
 
@@ -87,9 +88,10 @@ def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
 
 
 def renumber(folder: Path, root: Root = ROOT) -> list[str]:
-    """Before a restore: change the job's terminals to numbers that this machine can give them.
+    """Before a restore, edit criu's images so that each of the job's pseudo-terminals has a number in
+    /dev/pts that criu can get on this node.
 
-    :returns: notes for the user.
+    :returns: a note for the user about each changed number.
     """
     path = folder / "tty-info.img"
     if not path.exists():

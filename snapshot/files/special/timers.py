@@ -13,7 +13,9 @@ _ABSOLUTE, _CANCEL_ON_SET = 1, 2
 
 
 def patch_images(folder: Path) -> list[Finding]:
-    """Make every timerfd restore as it was. Correct images are left unchanged."""
+    """Repair the timerfds in criu's images in `folder` that would be restored disarmed or would fire early;
+    see :func:`patch_timer`. The list of findings that it returns is always empty.
+    """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     mended = [patch_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
@@ -23,16 +25,18 @@ def patch_images(folder: Path) -> list[Finding]:
 
 
 def patch_timer(timer: Any) -> bool:
-    """Repair one `timerfd_entry` and return whether it was wrong.
+    """Repair one timerfd in criu's images (a `timerfd_entry`), and return whether it was wrong. There are two
+    cases.
 
-    A periodic timer that has expired and was not read looks disarmed: criu would restore it that way, and it
-    would never fire again. We arm it for its next period and keep the unread ticks. Our library in criu
-    rearms it before criu reads it (criu_cow_c/dump/timers.c). That leaves periods shorter than the gap
-    between those two steps, and older snapshots.
+    A periodic timer that has expired and was not read looks disarmed, so after a restore it would never fire
+    again. We arm it for its next period, and keep its count of unread expirations. Our library in criu
+    normally prevents this by rearming the timer just before criu reads it (criu_cow_c/dump/timers.c). It
+    still happens if the timer expires again in between, and in older snapshots.
 
-    For an absolute timer, the kernel reports the remaining time (fs/timerfd.c, timerfd_show). criu adds the
-    whole seconds of the clock to that (criu/pie/restorer.c, timerfd_arm): it would fire up to a second early,
-    and once more if it had fired. Only a timer that is cancelled when the clock is set must stay absolute.
+    An absolute timer would fire up to a second early, or again if it had fired already. The kernel reports
+    its remaining time (fs/timerfd.c, timerfd_show), and criu adds only the clock's whole seconds to that
+    (criu/pie/restorer.c, timerfd_arm). We make it relative, unless it has TFD_TIMER_CANCEL_ON_SET, which
+    works only on an absolute timer.
     """
     left, period = (timer.vsec, timer.vnsec), (timer.isec, timer.insec)
     unread = timer.ticks > 0 and not any(left) and any(period)

@@ -56,7 +56,7 @@ class InotifyWatch:
     """The file's device number, in the kernel's own encoding (linux/kdev_t.h)."""
     inode: int
     handle: bytes
-    """A `struct file_handle`; empty where the kernel shows none."""
+    """The watched file's `struct file_handle`, for open_by_handle_at(2); empty if fdinfo shows none."""
 
     @property
     def st_dev(self) -> int:
@@ -110,8 +110,9 @@ class _MountView:
         return ""
 
     def search(self, watches: Iterable[InotifyWatch]) -> dict[InotifyWatch, str]:
-        """Search for the watched files by inode, starting in the job's working folder, and return the paths
-        found. The search is bounded.
+        """Search the file systems for the inodes of these inotify watches, starting in the process's working
+        directory, and return the path found for each watch. The search gives up after a fixed number of
+        files, so some watches may be left out.
         """
         wanted = {(w.st_dev, w.inode): w for w in watches if w.handle}
         found: dict[InotifyWatch, str] = {}
@@ -128,7 +129,9 @@ class _MountView:
         return found
 
     def _walk(self, top: str, devices: set[int]) -> Iterator[tuple[str, os.stat_result]]:
-        """Walk a folder breadth first, staying on `devices`: another file system may hang."""
+        """Yield the path and lstat(2) of everything below the folder `top`, breadth first. Only the file
+        systems with these device numbers are entered, since another one may hang.
+        """
         ours = {point for device in devices for point in self._mounts.get(device, [])}
         foreign = {point for points in self._mounts.values() for point in points} - ours
         queue = deque([(str(Path(top).parent), [Path(top).name])])
@@ -147,7 +150,9 @@ class _MountView:
 
 
 def findings(one: ProcessInfo) -> Iterator[Finding]:
-    """Yield a refusal for each watch of a process for which criu would find no path."""
+    """Yield a refusal for each inotify watch of a process that criu could not dump: the watched file's path
+    can't be found, or it is a deleted file on a tmpfs.
+    """
     pid = one.member.pid
     if not (watches := _watches(pid, one.descriptors)):
         return

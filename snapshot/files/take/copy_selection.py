@@ -15,7 +15,9 @@ _SMALL_TOTAL_BYTES = 8 << 20
 
 
 def within_budget(records: Iterable[FileRecord], budget: int) -> list[FileRecord]:
-    """Return the records that fit into `budget` bytes, adding them in their order."""
+    """Return those of the job's files whose sizes together fit into `budget` bytes. They are tried in the
+    given order, and one that does not fit is skipped.
+    """
     chosen = []
     for record in records:
         if record.size <= budget:
@@ -38,11 +40,13 @@ def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> li
 def large_files_to_copy(
     records: Sequence[FileRecord], in_memory: Collection[int], outputs: Collection[str], budget: int
 ) -> list[FileRecord]:
-    """Choose which large writable files on a disk are copied in the pause, within `budget` bytes. Files that
-    the job overwrites come first, since truncating can't bring them back. Logs, appended files and databases
-    are skipped: a copy of them would make no snapshot restorable.
+    """Choose which large writable files on a disk are copied in the pause, within `budget` bytes.
 
-    :param outputs: where the root process's stdout and stderr go.
+    Files that the job overwrites come first: a file that only grows can be restored by truncating it, but
+    these can't. Logs and appended files are skipped because a restore needs no copy of them, and databases
+    because a copy would not help.
+
+    :param outputs: the paths to which the root process's stdout and stderr go.
     """
     chosen, paths = {r.path for r in small_files(records, in_memory)}, {r.path for r in records}
     wanted = [

@@ -40,7 +40,7 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 
 _FULL_DIGEST_BYTES = 64 << 20
-"""Files up to this size are digested whole; larger ones are sampled."""
+"""The size up to which a take hashes all of a job's file. Of a larger file it hashes only samples."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
 _PROVEN_TOTAL_BYTES = 1 << 30
@@ -52,8 +52,8 @@ _VOLATILE_TOTAL_BYTES = 64 << 20
 enough for unpacked libraries and compiled kernels; data sets stay out.
 """
 _HELD_FILES = 256
-"""How many files are kept open for copying after the pause; each costs a descriptor. The newest are chosen,
-since the job is most likely to delete those.
+"""How many of the job's files in /tmp, /run and /dev/shm a take opens in the pause, so that it can copy them
+afterwards even if the job deletes them. The newest are chosen, since the job is most likely to delete those.
 """
 _READ_BYTES = 1 << 20
 
@@ -80,9 +80,11 @@ class PauseSpentError(CwError):
 
 
 def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = lambda: True) -> str:
-    """Hash a file's first `size` bytes, or samples of them. Returns "" if the file can't be read that far.
+    """Return the BLAKE3 hash of a file's first `size` bytes, or of samples of them; "" if the file can't be
+    read that far.
 
-    :param valid: asked after each block; the digest is empty once it says no.
+    :param valid: called after each block to ask whether the file is still unchanged; if not, the result is
+        "".
     """
     if sampled and size >= _SAMPLE_BYTES:
         step = (size - _SAMPLE_BYTES) // (_SAMPLES - 1)
@@ -112,8 +114,8 @@ class CapturedFiles:
     `file/3`.
     """
     held: dict[str, Path] = field(default_factory=dict)
-    """For files that are copied after the pause, a path through our own descriptor, which works even after
-    the job has deleted the file.
+    """Maps the path of each file that the take will copy after the pause to a path in /proc/self/fd that
+    leads to it, even after the job has deleted the file.
     """
 
 
@@ -277,10 +279,11 @@ def _copy_volatile(
 def complete_from_precopy(
     earlier: Iterable[FileRecord], captured: CapturedFiles, root: Root
 ) -> CapturedFiles:
-    """Complete the records of a job's files during a migration's pause, without hashing anything: reuse the
-    pre-copy's records, and copy the other files in /tmp, /run and /dev/shm.
+    """Complete the records of a job's files in a migration's pause, where there is no time to hash. An
+    unchanged read-only file keeps the record, with its hash, that was made during the pre-copy. Of the other
+    files, those in /tmp, /run and /dev/shm are copied.
 
-    :param earlier: complete records of the pre-copy. Those of unchanged read-only files still hold.
+    :param earlier: the records of the job's files that were made during the pre-copy.
     """
     known = {record.path: record for record in primary_records(earlier) if not record.writable}
     groups, carried, same = {}, dict(captured.carried), list[FileRecord]()
@@ -299,10 +302,11 @@ def _version(record: FileRecord) -> object:
 
 
 def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchanged: bool) -> str:
-    """Hash the bytes that a file had at the snapshot, following the file if it has been renamed.
+    """Hash the bytes that a file had at the snapshot, following the file if it has been renamed; "" on
+    failure.
 
-    :param unchanged: give up if its size or time differ from the record's. Without that, the hash merely
-        distinguishes a growing file from a later file of the same name.
+    :param unchanged: give up if the file's size or mtime has changed since the pause. Pass False for a file
+        that keeps growing: its hash then only lets a restore tell it from a later file of the same name.
     """
     with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:
 
@@ -315,8 +319,9 @@ def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchange
 
 
 def current_name(record: FileRecord, root: Root) -> str:
-    """Return the path that the record's inode has now, if it is still in its folder; else "". Device numbers
-    are not compared: a shared file system has a different one on each node.
+    """Return the present path of a job's file, which may have been renamed within its folder; "" if it is no
+    longer there. The file is recognized by its inode number alone, because a shared file system has a
+    different device number on each node.
     """
     with suppress(OSError):
         if stat_path(record.path, root).st_ino == record.ino:
@@ -328,7 +333,9 @@ def current_name(record: FileRecord, root: Root) -> str:
 
 
 def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
-    """Hash the files whose content is not known yet, and return the completed records."""
+    """At the end of a take, hash those of the job's files that have no build-id and no full hash yet, so that
+    a restore can tell whether they have changed. Returns the records of all the job's files.
+    """
     groups = group_by_path(captured.records)
     for path, group in groups.items():
         record = primary_record(group)

@@ -1,8 +1,9 @@
-"""Prepares the copying of the large files that a job writes, while the job still runs.
+"""Speeds up the copying in the pause of the large files that a job writes, by reading them once while the job
+still runs.
 
-Those that fit the setting `carry_size` are read once before the pause. That copy is not used, since it may be
-stale: a write that began earlier may still be under way. But it brings the file into the page cache and gives
-our buffer its pages, which is two thirds of the cost of the copy in the pause.
+The setting `carry_size` limits their total size. The bytes of that first reading are not stored, since a
+write may have been under way. But it brings the file into the page cache and faults in our buffer, which is
+two thirds of the cost of the copy in the pause.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _MEMORY_DIVISOR = 4
-"""The copies of a job's large files, which we hold in memory, may use our available memory divided
-by this.
+"""The divisor that limits the copies of a job's large files, which a take holds in memory: 4 allows them a
+quarter of the memory that is available to this process.
 """
 
 
@@ -38,10 +39,10 @@ def copy_budget(carry_size: int) -> int:
 
 
 class LargeFiles:
-    """Chooses and prefetches the large writable files of one take. Call the methods in the order they are
-    defined. The files may change until the pause, so the prefetch only saves time.
+    """Chooses the large writable files that one take copies in the pause, and reads them once beforehand to
+    make that copy faster. Call the methods in the order they are defined.
 
-    :param carry_size: bytes to copy at most.
+    :param carry_size: the limit on their total size, in bytes.
     """
 
     def __init__(self, root: Root, carry_size: int = 0) -> None:
@@ -52,10 +53,14 @@ class LargeFiles:
         self.outputs: Collection[str] = ()
         """The paths to which the stdout and stderr of the job's root process go."""
         self.protected: set[mtimes.FileVersion] = set()
-        """The mapped files whose next change will show in their mtime; see :func:`.mtimes.write_protect`."""
+        """The device, inode and mtime of each file that the job has mapped and whose pages we have
+        write-protected, so that its next change will show in its mtime; see :func:`.mtimes.write_protect`.
+        """
 
     def predict(self, processes: Sequence[ProcessInfo], outputs: Collection[str]) -> int:
-        """Choose the files to prefetch, and return how many bytes the pause will probably copy."""
+        """Choose, while the job runs, the large writable files that the pause will probably copy, and return
+        their total size in bytes. :meth:`prefetch` then reads them ahead.
+        """
         self.outputs = outputs
         found = [record for one in processes for record in _writable_files(one)] if self._budget else []
         self._expected = self.choose(found, tmpfs_below(self._root))
@@ -70,8 +75,9 @@ class LargeFiles:
                     self._buffers[record.path] = buffer
 
     def write_protect(self, mapped: Collection[str]) -> None:
-        """Make the next write to each mapped file that won't be copied show in its mtime. Only a job that
-        resumes needs this.
+        """Make the job's next write to each of its mapped files show in the file's mtime, so that a restore
+        can tell whether the file has changed. Files that the snapshot will store are skipped. It is needed
+        only if the job runs on after the take.
         """
         if left := set(mapped) - set(self._buffers):
             self.protected = mtimes.write_protect(

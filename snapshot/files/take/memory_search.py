@@ -13,15 +13,17 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 
 _BUDGET_BYTES = 1 << 30
-"""The limit on the search of a job's memory for folder names, in bytes searched times the number of names:
-about half a second.
+"""The limit on the work of searching a job's memory for the names of temporary folders, counted as bytes
+searched times the number of names. This much takes about half a second.
 """
 _PIECE_BYTES = 1 << 20
 _SCAN_BYTES = 1 << 30
-"""How many bytes of address space one scan of the pagemap covers."""
+"""How many bytes of a process's address space are looked up in /proc/PID/pagemap at a time, to find the pages
+that it has written.
+"""
 _SCAN_COST = 512
-"""The divisor that turns the size of an address range into the cost of reading its pagemap, counted in bytes
-searched: the pagemap has 8 bytes for each page of 4 KiB.
+"""How many bytes of address space one byte of /proc/PID/pagemap describes: it has 8 bytes for each page of 4
+KiB. Reading the pagemap counts toward the limit on the search of a job's memory at this rate.
 """
 _NAME_MAX = 255
 
@@ -29,10 +31,13 @@ _NAME_MAX = 255
 def search(
     pids: Collection[int], names: Collection[str], budget: int = _BUDGET_BYTES
 ) -> tuple[set[str], bool]:
-    """Return the names that occur in the private memory of these processes, and whether all of it was
-    searched.
+    """Search the private memory of these processes for `names`, the names of temporary folders. Returns those
+    that occur, and whether the search was complete; it stops when `budget` is spent.
 
-    Small mappings come first: strings are there, and tensors are not.
+    Small mappings are searched first, since strings are there, and large ones hold tensors.
+    @@ snapshot/files/take/mtimes.py:(SECOND, _TICK)
+    One second and a generous kernel tick, in nanoseconds: the margins by which an mtime may lag the clock. It
+    lags by up to a tick (time(7)), and some file systems keep only whole seconds.
     """
     wanted, found, complete = {os.fsencode(name) for name in names}, set[str](), bool(pids)
     mappings: list[tuple[int, int, int]] = []

@@ -21,14 +21,16 @@ SECOND, _TICK = 10**9, 20 * 10**6
 seconds.
 """
 WRITE_PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
-"""File systems on which fdatasync is known to write-protect mapped pages."""
+"""The types of file system on which fdatasync is known to write-protect a file's mapped pages, so that the
+next store through a mapping updates its mtime.
+"""
 _WRITTEN_BACK = 60 * SECOND
 """The age of an mtime, in nanoseconds, after which we assume that the file has no dirty pages for fdatasync
 to write. It is twice the default of vm.dirty_expire_centisecs.
 """
 _FLUSHED_BYTES = 256 << 20
-"""The limit on the total size of possibly dirty files that are written back. It bounds the wait before the
-pause.
+"""The limit on the total size of the recently written mapped files on which a take calls fdatasync before the
+pause. It bounds how long the take waits for the disk.
 """
 
 FileVersion = tuple[int, int, int]
@@ -36,7 +38,9 @@ FileVersion = tuple[int, int, int]
 
 
 def is_past(file_time_ns: int, now_ns: int) -> bool:
-    """Return whether a file's time is old enough that any change from `now_ns` on will alter it."""
+    """Return whether a file's mtime or ctime is so far before `now_ns` that any later change is sure to give
+    it a different one, despite the coarse clock of file systems.
+    """
     return file_time_ns + (_TICK if file_time_ns % SECOND else _TICK + SECOND) < now_ns
 
 

@@ -28,18 +28,22 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, resolve
 
 _ESTABLISHED = 1
-"""The state of a connected socket (include/net/tcp_states.h). An accepted one has its listener's name."""
+"""The state number of a connected socket (include/net/tcp_states.h). A connected unix stream socket may show
+its listener's path, but criu does not bind it there.
+"""
 _SOCK_DGRAM = 2
 _EXTERNAL = 1
 """criu's flag for a unix socket that belongs to a process outside the job (USK_EXTERN, criu/sk-unix.c)."""
 
 _PRIVATE = 0o700
 _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
-"""Matches the path of a job's log in the state directory. The job needs nothing else in the folders
-above it.
+"""Matches the path of a job's log in the state directory. The job needs nothing else in the folders that lead
+to its log, so their other contents don't count as the job's.
 """
 _MAX_COUNTED = 1000
-"""How many entries of a folder are examined at most, when we count those that the snapshot lacks."""
+"""The limit on how many directory entries a take examines in one of the job's folders, when it counts the
+files there that the snapshot does not store.
+"""
 
 
 class PathKind(StrEnum):
@@ -49,7 +53,9 @@ class PathKind(StrEnum):
     """A folder that the job works in or has open."""
     FIFO = "fifo"
     SOCKET = "socket"
-    """A unix socket is bound there. criu makes it, and removes an old one (criu/sk-unix.c, unlink_sk)."""
+    """The path that a unix socket of the job is bound to. criu creates the socket file itself, and removes an
+    old one (criu/sk-unix.c, unlink_sk).
+    """
     ABOVE = "above"
     """A folder that contains another required path, or a temporary folder whose name the job may have in
     memory.
@@ -68,9 +74,13 @@ class RequiredPath:
     uid: int = 0
     gid: int = 0
     made: bool = False
-    """Whether a restore may recreate it: the job created it, or losing its contents is harmless."""
+    """Whether a restore may recreate this folder or FIFO if it is missing: the job created it, or a folder
+    has no contents that would be lost.
+    """
     entries: int = 0
-    """The number of a folder's entries that the snapshot lacks, counted up to a limit."""
+    """For a folder: how many of the files and subfolders in it the snapshot does not store, counted up to a
+    limit. A restore that finds the folder gone reports them as lost.
+    """
     guessed: bool = False
     """Whether this is a temporary folder that we only guess to be the job's. It may be another job's, so it
     causes no warning. The snapshot does not store this flag.
@@ -89,8 +99,8 @@ class RequiredPath:
 
 
 def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
-    """Return the paths that criu's images in `folder` require. Deleted ones are omitted: criu creates them
-    temporarily.
+    """Return the folders, FIFOs and unix socket paths that criu needs to restore its images in `folder`.
+    Deleted ones are omitted, since criu creates those itself for a moment.
     """
     deleted = images.remapped(folder)
     found: dict[str, RequiredPath] = {}
@@ -117,11 +127,12 @@ def _bound_path(usk: Any, root: Root) -> str:
 
 
 def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
-    """Resolve those symbolic links in a socket's path that are safe to follow.
+    """Return the path that a job's unix socket is bound to, with the symbolic links in it resolved where that
+    is safe.
 
-    The path is what the job passed to bind(2), links included. A user's socket may follow any link into a
-    folder of that user's; other links stay in the path, and are checked like all links. In a container it may
-    follow those that stay inside, such as /var/run.
+    In a container, links that stay inside it are resolved, such as /var/run. Elsewhere links are resolved
+    only if they lead to a folder of the socket's owner (`uid`), and that is not root. Other links stay in the
+    path, and a restore checks them like those in any path.
     """
     path = Path(socket)
     with suppress(OSError, RuntimeError):  # gone, or a loop
@@ -135,8 +146,9 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
 def inspect_paths(
     places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
 ) -> list[RequiredPath]:
-    """Complete the folders, FIFOs and socket paths that criu needs with their owner, mode, and number of
-    entries that the snapshot lacks. Also add the folders that contain them and the job's files.
+    """Return the folders, FIFOs and socket paths that criu needs, with their owner and mode filled in, and
+    for a folder the number of files in it that the snapshot does not store. The result also has the parent
+    folders that a restore may have to recreate, for these paths and for the job's files.
 
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
@@ -186,7 +198,9 @@ def _with_stat(place: RequiredPath, held: PathHandle, began: float, kept: Collec
 
 
 def _lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
-    """Yield the entries of a folder that no restore would recreate: all but sockets, FIFOs and `kept`."""
+    """Yield the names in a folder that a restore could not recreate if the folder were lost: all but sockets,
+    FIFOs, and the paths that the snapshot stores (`kept`).
+    """
     count = 0
     with suppress(OSError), os.scandir(path) as entries:
         for entry in entries:

@@ -1,8 +1,9 @@
-"""Finds the temporary folders that a job relies on although it may hold nothing open in them, as wandb does.
+"""Finds the temporary folders that a job relies on although it may hold nothing open in them, as wandb does,
+so that a restore can recreate them.
 
-mkdtemp and `mktemp -d` make a folder with mode 0700 and a random name, whatever its prefix. One that the
-job's user has made since the job began is the job's if the job has that name in memory. Where that stays
-unknown, it is a guess: recreating somebody else's as an empty folder does no harm.
+mkdtemp and `mktemp -d` make a folder with mode 0700 and a random name. Such a folder counts as the job's if
+the job's user has made it since the job began, and its name occurs in the job's memory. If the memory could
+not be searched fully, the folder is included as a guess: recreating another job's folder empty does no harm.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _PRIVATE = 0o700
 MAX_NAMES = 100_000
-"""How many entries are examined in TMPDIR, which others fill too, and again inside the job's own folders."""
+"""The limit on the directory entries that one search for a job's temporary folders examines. It applies once
+to TMPDIR, which other jobs fill too, and again to the contents of the folders that were found.
+"""
 _FOLDER_COST = 10
 """How many directory entries a folder counts as, toward the limit on the search of TMPDIR. It costs more than
 a file, because its owner and creation time are read too.
@@ -36,7 +39,8 @@ class TemporaryFolderSearch:
 
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
-    :param is_own: for each folder of which that is known, whether it is the job's. The search adds to it.
+    :param is_own: maps the path of each folder that an earlier search has judged to whether it is the job's.
+        This search adds its own results.
     """
 
     def __init__(self, tmpdir: str, root: Root, began: float, uid: int, is_own: dict[str, bool]) -> None:
@@ -51,9 +55,10 @@ class TemporaryFolderSearch:
     def find(self, held: Iterable[str], pids: Collection[int]) -> list[RequiredPath]:
         """Return the job's temporary folders, and the folders inside them.
 
-        :param held: paths of the job's files. A folder of TMPDIR that has one is searched like TMPDIR: Dask
-            keeps a lock file beside each worker's folder.
-        :param pids: the job's processes; none if there is no time to search their memory.
+        :param held: the paths of the job's files. A subfolder of TMPDIR that contains one of them is searched
+            too, because Dask makes its temporary folders there, each beside a lock file that it holds open.
+        :param pids: the job's processes, whose memory is searched for the folders' names; empty if there is
+            no time for that.
         """
         if not is_volatile(f"{self._top}/"):
             return []
