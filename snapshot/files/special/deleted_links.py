@@ -18,10 +18,6 @@ We look the names up before the pause and list them in the file `links` next to 
     named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
     copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of deleted file number GHOST
     link N DEV INO SIZE MTIME       from our library in criu: link_remap.N was meant for this file
-@@ snapshot/files/special/deleted_links.py:(_LINKED, _GHOST)
-Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
-restored: from a temporary hard link, or from a copy of its bytes in the images
-(criu/images/remap-file-path.proto).
 """
 
 from __future__ import annotations
@@ -51,7 +47,8 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 LINKS_FILE = "links"
 _DELETED = " (deleted)"
 _LINKED, _GHOST = 0, 1
-"""criu's `remap_type` for a deleted name that it restores from a hard link, and from a copy in its images
+"""Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
+restored: from a temporary hard link, or from a copy of its bytes in the images
 (criu/images/remap-file-path.proto).
 """
 _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")

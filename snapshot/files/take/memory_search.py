@@ -35,9 +35,6 @@ def search(
     that occur, and whether the search was complete; it stops when `budget` is spent.
 
     Small mappings are searched first, since strings are there, and large ones hold tensors.
-    @@ snapshot/files/take/mtimes.py:(SECOND, _TICK)
-    One second and a generous kernel tick, in nanoseconds: the margins by which an mtime may lag the clock. It
-    lags by up to a tick (time(7)), and some file systems keep only whole seconds.
     """
     wanted, found, complete = {os.fsencode(name) for name in names}, set[str](), bool(pids)
     mappings: list[tuple[int, int, int]] = []

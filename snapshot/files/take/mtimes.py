@@ -17,8 +17,8 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 SECOND, _TICK = 10**9, 20 * 10**6
-"""Both are in nanoseconds. File times lag the clock by up to a tick (time(7)); some file systems keep only
-seconds.
+"""One second and a generous kernel tick, in nanoseconds: the margins by which an mtime may lag the clock. It
+lags by up to a tick (time(7)), and some file systems keep only whole seconds.
 """
 WRITE_PROTECTING = ("ext2", "ext3", "ext4", "xfs", "btrfs", "nfs", "nfs4")
 """The types of file system on which fdatasync is known to write-protect a file's mapped pages, so that the
