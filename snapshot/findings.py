@@ -14,7 +14,9 @@ _MAX_EVIDENCE = 3
 descriptors.
 """
 _NOTES = frozenset({"tcp-outside", "short-transfer", "gpus"})
-"""The codes of findings that healthy jobs have too. They are shown as notes, since nothing needs fixing."""
+"""The codes of the warnings that healthy jobs get too. They are labelled "note" instead of "warning", since
+nothing needs fixing.
+"""
 
 
 class Severity(IntEnum):
@@ -32,11 +34,13 @@ class Finding:
     """The result of one check: what was found, the evidence for it, and what to do about it."""
 
     code: str
-    """Stable name, for example `io-uring`."""
+    """The identifier of this kind of finding, which stays the same across releases, for example
+    `io-uring`.
+    """
     severity: Severity
     what: str
     evidence: str = ""
-    """Where it was found: a pid, descriptor or path."""
+    """Where the check found the problem: a pid, descriptor or path."""
     fix: str = ""
 
     def to_json(self) -> dict[str, Any]:

@@ -80,7 +80,9 @@ class GuardTookOverError(CwError):
 
 
 _HEARTBEAT_SECONDS = 0.25
-"""Seconds between the heartbeats that tell the guard we are not hung; it waits four times as long for one."""
+"""Seconds between the heartbeats that tell the guard that this process is not hung. The guard waits four
+times as long for one before it takes over the job.
+"""
 
 
 class Guard:
@@ -131,16 +133,19 @@ class Guard:
                 self._process.stdin.flush()
 
     def record_root(self, pid: int, space: int = 0) -> None:
-        """Record the pid of the tree's root; in a restore, that of its cw-init.
+        """Tell the guard the pid of the tree's root process; in a restore, the pid of the tree's cw-init.
 
-        :param space: inode of its pid namespace, which identifies its shadows after it has exited.
+        :param space: inode of the tree's pid namespace, by which the guard finds the shadows even after the
+            root process has exited.
         """
         self._file.write(f"space {space}\n")
         self._write_process("root", pid)
         self._notify()
 
     def record_criu(self, pid: int) -> None:
-        """Record the pid of the leader of criu's process group."""
+        """Tell the guard the pid of the leader of criu's process group, so that it can wait for criu or kill
+        it if we die.
+        """
         self._write_process("criu", pid)
         self._notify()
 
@@ -152,33 +157,39 @@ class Guard:
         self._notify()
 
     def record_lock_table(self, table: str) -> None:
-        """Record the name of a migration's nftables table, before it exists. The guard deletes it unless
-        :meth:`record_resumed` was called.
+        """Tell the guard the name of an nftables table that will drop packets of the job, as in a migration.
+        Call it before creating the table. If we die before :meth:`record_resumed`, the guard deletes the
+        table.
         """
         self._file.write(f"lock-table {table}\n")
         self._notify()
 
     def record_stopped_before(self, pid: int) -> None:
-        """Record a task that somebody else stopped and that must stay stopped."""
+        """Tell the guard to leave this process stopped when it resumes the job, for example because the user
+        had stopped it before the take.
+        """
         self._file.write(f"stopped {pid}\n")
 
     def record_orphan(self, pid: int) -> None:
-        """Record for the guard a job process whose parent has exited, and which is now a sibling of the
-        tree's root.
+        """Tell the guard about a job process whose parent has exited. It is no longer below the tree's root
+        process, where the guard looks for processes to resume.
         """
         self._file.write(f"orphan {pid}\n")
 
     def record_sockets(self, *sockets: int) -> None:
-        """Record the sockets on which criu waits for us. The guard shuts them down when it takes over."""
+        """Tell the guard our descriptors of the sockets on which criu waits for our answers. If we hang, the
+        guard shuts them down, so that criu stops waiting.
+        """
         for fd in sockets:
             self._file.write(f"socket {fd} {os.fstat(fd).st_ino}\n")
 
     def set_deadlines(self, pause: timedelta, undone: timedelta) -> None:
-        """Set the deadlines for a pause that starts now.
+        """Give the guard the two time limits of a pause that starts now.
 
-        :param pause: how long it may last. After that, the guard takes over if we are stopped or send no
-            heartbeat.
-        :param undone: when the job must run again however busy we are; after it the guard kills us.
+        :param pause: how long the pause may last. After that, the guard resumes the job if this process is
+            stopped or sends no heartbeat.
+        :param undone: the time after which the job must run again even if we still send heartbeats; the guard
+            then kills this process.
         """
         now = time.monotonic()
         times = {"pause": now + pause.total_seconds(), "deadline": now + undone.total_seconds()}
@@ -187,9 +198,10 @@ class Guard:
 
     @contextmanager
     def heartbeats(self) -> Iterator[None]:
-        """Send heartbeats while we undo our changes to the job, which may take long.
+        """Send the guard heartbeats during the `with` block, in which we undo our changes to the job. That
+        may take long, and the guard would otherwise consider this process hung.
 
-        :raises GuardTookOverError: the guard undid them while we were stopped or hung.
+        :raises GuardTookOverError: the guard undid the changes while this process was stopped or hung.
         """
         done = threading.Event()
 
@@ -211,8 +223,9 @@ class Guard:
         self.raise_if_took_over()
 
     def took_over(self) -> bool:
-        """Return whether the guard took over the job because we were stopped or hung. If so, this waits until
-        it has finished, and the job is no longer ours. Otherwise it is cheap enough for the pause.
+        """Return whether the guard has begun to clean up the operation itself, because this process was
+        stopped or hung. If so, wait for the guard to finish; the caller must then leave the job alone. If
+        not, the call is quick enough to make during the pause.
         """
         if self._process is None or self._acted:
             return self._acted
@@ -228,10 +241,11 @@ class Guard:
         return self._acted
 
     def raise_if_took_over(self) -> None:
-        """Raise an error if the guard has taken over the job.
+        """Raise an error if the guard has ended the operation itself, because this process was stopped or
+        hung.
 
         :raises GuardTookOverError: the guard has resumed the job.
-        :raises JobHarmedError: its repair was incomplete.
+        :raises JobHarmedError: the guard could not undo all our changes to the job.
         """
         if self.took_over():
             assert self._process is not None
@@ -246,8 +260,11 @@ class Guard:
         self._notify()
 
     def record_gpus(self, *, held: bool) -> None:
-        """Record whether this take holds the job's GPUs, which it may do after the job has resumed. Only
-        other takes read this.
+        """Record in the guard's file whether this take still controls the job's GPU state, which can last
+        beyond the job's SIGCONT.
+
+        While it does, other takes of the job are refused. The guard then tolerates missing heartbeats, since
+        GPU steps have their own time limits, and it kills this process if it has to take over.
         """
         self._file.write("gpus held\n" if held else "gpus back\n")
 
@@ -281,9 +298,12 @@ class TreeBusyError(CwError):
 
 
 def check_no_overlap(tree: Tree) -> None:
-    """Raise :class:`TreeBusyError` when a take of this tree, a part of it, or a tree that contains it is
-    still in its pause or holds its GPUs, whatever its job is called and wherever its state is kept. Call it
-    under :func:`registration_lock`."""
+    """Raise :class:`TreeBusyError` if another take on this node is working on any of this tree's processes,
+    and has not yet resumed them and given back their GPU memory.
+
+    Takes are compared by pid, so the job id and the state directory don't matter. Call it under
+    :func:`registration_lock`.
+    """
     related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree
         output = read_guard_file(folder)
@@ -355,9 +375,10 @@ def stop_for_dump(tree: Tree, guard: Guard, limits: TakeLimits, times: PauseTime
 
 
 def repair_abandoned(folder: Path) -> None:
-    """Repair and remove what a dead take or restore has left, if its guard has died too.
+    """Clean up after a take or restore whose process and guard have both died: undo what it did to the job,
+    and remove its temporary folder.
 
-    :param folder: its work folder; nothing is done while somebody uses it.
+    :param folder: the operation's work folder in /dev/shm; nothing is done while a process still uses it.
     :raises JobHarmedError: when the job may have been harmed.
     """
     with lock_if_abandoned(folder) as ours:
@@ -375,12 +396,13 @@ def repair_abandoned(folder: Path) -> None:
 
 
 def repair_job(folder: Path) -> list[str]:
-    """Repair and resume a job after criu, a take or a restore has died.
+    """Run the guard program now, to undo what a dead criu, take or restore has done to a job.
 
-    :param folder: the work folder. Its criu must be gone or about to abort.
-    :returns: what was done.
+    :param folder: the operation's work folder in /dev/shm. The operation's criu must be gone or about to
+        abort.
+    :returns: the guard's output lines, which say what it did.
     :raises JobHarmedError: when the job may have been harmed.
-    :raises RepairKilledError: the repair itself has died.
+    :raises RepairKilledError: the guard program was killed too.
     """
     done = subprocess.run(
         [program("cw-guard"), "--now", folder],

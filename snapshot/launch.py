@@ -111,13 +111,17 @@ def find_user(name: str) -> JobUser:
 
 @dataclass(frozen=True, slots=True)
 class LaunchedTree:
-    """The cw-init and the command of a tree that was started."""
+    """The pids of a cw-init that we have started and of the command that it runs: a new job, or a restoring
+    criu.
+    """
 
     init: int
-    """The pid of the tree's cw-init, in our pid namespace."""
+    """The pid of the tree's cw-init, as seen in this process's pid namespace."""
     init_starttime: int
     command: int
-    """Pid of the job root (or of criu) inside its pid namespace."""
+    """The pid of the command that cw-init started (the job's root process, or criu in a restore), as seen in
+    the tree's own pid namespace.
+    """
 
 
 def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: object) -> LaunchedTree:
@@ -208,17 +212,20 @@ def start_restorer(
     owner: int = 0,
     inherited: InheritedSettings | None = None,
 ) -> tuple[LaunchedTree, CriuSession, int]:
-    """Start a cw-init whose command is criu, which waits for the request to restore a tree as its sibling.
+    """Start a cw-init with criu as its child. criu waits for our restore request, and will then create the
+    job's root process as another child of that cw-init.
 
     :param folder: the folder of criu's images.
     :param last_pid: criu and its helpers take the pids after this one.
-    :param until: as in :func:`launch_job`.
+    :param until: the job is killed when the process with this pid exits.
     :param steps: descriptor of the table that tells the restored tasks where to mremap the pages that we
         loaded into criu ahead of time.
-    :param container: descriptors of the container to restore into, by the cw-init option that takes each.
+    :param container: descriptors of the container to restore into, keyed by the cw-init option that takes
+        them.
     :param owner: the uid that gets the tree's new session keyring.
-    :param inherited: as in :func:`launch_job`.
-    :returns: the tree, the session with criu, and criu's descriptor of `folder`.
+    :param inherited: the resource limits, priorities and the like that the job gets in place of this
+        process's.
+    :returns: the pids of cw-init and criu, the session with criu, and criu's descriptor of `folder`.
     """
     root = images.tasks(folder)[0].ns_pid
     options = [*_outputs("The job", status, log), f"--root={root}", f"--last-pid={last_pid}", *_until(until)]
@@ -231,7 +238,9 @@ def start_restorer(
     opened, fds = ExitStack(), []
 
     def passed(fd: int) -> int:
-        """Duplicate a descriptor for criu, above the numbers that cw-init overwrites."""
+        """Duplicate a descriptor that criu is to inherit, and return the copy. Its number is above 102,
+        because cw-init puts the job's stdio at 100-102.
+        """
         fds.append(copy := fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, OFFERED_STDIO + 3))
         opened.callback(os.close, copy)
         return copy
@@ -267,8 +276,8 @@ def start_restorer(
 
 
 def restored_tree(launched: LaunchedTree, folder: Path) -> tree.Tree:
-    """Return the tasks that criu has made from the images in `folder`. criu itself may still be their
-    sibling.
+    """Return the process tree that criu has rebuilt from the images in `folder`. criu itself is left out,
+    though it may still be a child of the same cw-init.
     """
     adopted = []
     for pid in orphans.read(folder):
@@ -278,9 +287,10 @@ def restored_tree(launched: LaunchedTree, folder: Path) -> tree.Tree:
 
 
 def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree.Tree:
-    """Wait until the tasks that criu has released are stopped.
+    """After criu has detached from the restored processes, wait until all of them are in the stopped state,
+    and return their tree.
 
-    :raises TasksNotStoppedError: one runs or has died.
+    :raises TasksNotStoppedError: a process has died, or still runs after `limit`.
     """
     deadline = time.monotonic() + limit.total_seconds()
     try:
@@ -297,7 +307,7 @@ def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree
 
 def _outputs(command: str, status: Path, log: Path) -> list[str]:
     """Return cw-init's options that name the job's log and exit status files. cw-init follows no symbolic
-    link, so the administrator's links are resolved here.
+    link, so trusted links in these paths are resolved here.
     """
     try:
         status, log = _resolved(status), _resolved(log)
@@ -332,7 +342,9 @@ def wait_for_exit(launched: LaunchedTree, limit: timedelta) -> None:
 
 
 def host_pid(init: int, ns_pid: int) -> int:
-    """Return our pid for the child of a cw-init that has the pid `ns_pid` in its own namespace."""
+    """Translate the pid of a child of the cw-init `init` from the tree's pid namespace (`ns_pid`) to this
+    process's pid namespace.
+    """
     for pid in procfs.children(init):
         with suppress(procfs.ProcessGoneError):  # others may exit, as criu does after the restore
             if procfs.ns_pid(pid) == ns_pid:

@@ -34,7 +34,9 @@ def plugin_dir() -> Path:
 
 
 def plugin_path() -> Path:
-    """Return the library that criu both preloads and loads as a plugin. One path makes both one instance."""
+    """Return the path of our criu plugin, which makes the shadows. criu gets it both through LD_PRELOAD and
+    as a plugin; using one path for both makes ld.so load it only once.
+    """
     return plugin_dir() / "cw_cow.so"
 
 
@@ -60,7 +62,9 @@ def as_user_library() -> Path:
 
 
 def outside_library() -> Path:
-    """Return the library that is preloaded into a criu which dumps a container's tree."""
+    """Return the library that is preloaded into criu so that it can dump a container's tree while staying
+    outside the container's mount namespace.
+    """
     return native_dir() / "cw_outside.so"
 
 
@@ -84,8 +88,8 @@ def profiler_plugin() -> Path:
 
 
 def nccl_library() -> Path:
-    """Return the library that is preloaded into GPU jobs. libcwnccl-named.so and libcwverbs.so are
-    beside it.
+    """Return the path of libcwnccl.so, our wrapper of NCCL, which is preloaded into GPU jobs. Our other
+    libraries for such jobs, libcwnccl-named.so and libcwverbs.so, are in the same folder.
     """
     return native_dir().absolute() / "libcwnccl.so"
 
@@ -108,7 +112,9 @@ def loader_in(folder: Path) -> Path:
 
 
 def search_path() -> list[str]:
-    """PATH without relative folders, then the system's folders: cron and sudo may leave sbin out."""
+    """Return the folders in which we look for system tools: the absolute ones in PATH, then the standard bin
+    and sbin folders, since cron and sudo may leave sbin out.
+    """
     folders = [*os.get_exec_path(), "/usr/local/sbin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
     return [folder for folder in dict.fromkeys(folders) if folder.startswith("/")]
 

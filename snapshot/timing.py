@@ -7,14 +7,17 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 GPU_UNLOCK_LIMIT = timedelta(seconds=30)
-"""Time limit for GPU calls to resume once their memory is back."""
+"""The time limit for the driver to unblock a restored job's GPU calls, after the job's memory has been copied
+back to the GPUs.
+"""
 
 
 def gpu_copy_limit(nbytes: int, seconds_per_byte: float = 0.0) -> timedelta:
-    """Return the time limit for copying this much GPU memory one way: twice the time at the slowest rate that
-    users report (1.1 GB/s), or at the measured rate.
+    """Return the time limit for copying `nbytes` from the GPUs to the host, or back. It is a minute plus
+    twice the expected time, at about the slowest rate that users report (1.1 GB/s), or at the measured rate
+    if that is slower.
 
-    :param seconds_per_byte: measured, to the host and back.
+    :param seconds_per_byte: the time that earlier takes needed to copy a byte to the host and back.
     """
     return timedelta(seconds=60 + nbytes * 2 * max(1e-9, seconds_per_byte))
 
@@ -36,8 +39,8 @@ class TakeLimits:
     give_up: timedelta
     """How long criu may take to abort cleanly before it is killed."""
     pause: timedelta | None
-    """The limit for the whole pause, from the first SIGSTOP; the take aborts after it. None if the job won't
-    resume anyway.
+    """The limit for the whole pause, from the first SIGSTOP; the take aborts after it. None if the job is to
+    be killed after the take instead of resumed (`take --stop`).
     """
     gpu_seconds_per_byte: float = 0.0
     """Seconds to copy one byte of GPU memory to the host and back, as measured in earlier takes."""
@@ -61,8 +64,8 @@ class PauseTimes:
     frozen: float = 0.0
     dumped: float = 0.0
     read: float = 0.0
-    """Seconds into the pause at which we had read those of the job's files and mappings that can't wait until
-    it resumes.
+    """Seconds into the pause at which we had finished reading the files and memory mappings that must be read
+    while the job is stopped.
     """
     shadowed: float = 0.0
     went: float = 0.0

@@ -30,8 +30,8 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
 
 GUARD_FILE = "guard"
-"""The file in which an operation records its state for the guard. If it is missing, the operation
-has ended.
+"""The name of the file, in the temporary folder of a take or restore, that tells the guard what it would have
+to undo. If the file is missing, the operation has ended.
 """
 
 
@@ -94,10 +94,10 @@ def _base_folders() -> list[Path]:
 
 
 def private_base_folder() -> Path:
-    """Return the folder for new work folders, and create it if needed. If another user has taken the usual
-    name, it gets one that nobody can guess.
+    """Return our private folder in /dev/shm in which each take or restore creates its temporary folder;
+    create it if needed. If another user has taken its usual name, it gets a random one.
 
-    :raises UnsafeTmpfsError: no name there is safe.
+    :raises UnsafeTmpfsError: other users could rename our folders in /dev/shm.
     """
     if why := why_unsafe():
         raise UnsafeTmpfsError(why=why)
@@ -167,15 +167,18 @@ def read_guard_file(path: Path) -> list[str]:
 
 
 def in_other_pid_namespace(path: Path) -> bool:
-    """Return whether an operation's pids belong to another pid namespace, that of a container that shares our
-    tmpfs. We can't repair its job from here.
+    """Return whether the take or restore that owns this temporary folder ran in another pid namespace, in a
+    container that shares our /dev/shm. The pids that it recorded then mean nothing here, so we can't repair
+    its job.
     """
     lines = [line for line in read_guard_file(path) if line.startswith("seen-from ")]
     return bool(lines) and lines[-1] != f"seen-from {procfs.own_pid_namespace()}"
 
 
 def remove_folder(path: Path) -> None:
-    """Remove a work folder, the guard's file last: if we die midway, the guard still finishes the work."""
+    """Remove an operation's temporary folder. The file that the guard reads goes last, so that the guard
+    still finishes the cleanup if we die midway.
+    """
     for entry in path.iterdir() if path.is_dir() else []:  # a guard that has acted has removed it
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry, ignore_errors=True)
@@ -186,7 +189,9 @@ def remove_folder(path: Path) -> None:
 
 
 def abandoned_folders() -> list[Path]:
-    """Return the work folders whose operation and guard have both died."""
+    """Return the temporary folders in /dev/shm of takes and restores whose process and guard have
+    both died.
+    """
     return [path for path in work_folders() if not _in_use(path)]
 
 
@@ -211,7 +216,9 @@ def _in_use(path: Path) -> bool:
 
 @contextmanager
 def lock_if_abandoned(path: Path) -> Iterator[bool]:
-    """Try to lock a work folder, and yield whether its operation and its guard have both died."""
+    """Yield whether the take or restore that owns this temporary folder and its guard have both died. If so,
+    the folder is locked during the `with` block, so that the caller alone cleans it up.
+    """
     try:
         fd = _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
@@ -238,7 +245,9 @@ def _guard_is_alive(path: Path) -> bool:
 
 @contextmanager
 def registration_lock() -> Iterator[None]:
-    """Hold the node-wide lock under which an operation checks for others and creates its work folder."""
+    """Hold the node-wide lock under which a take checks that no other take has the same processes, and then
+    registers itself by creating its temporary folder.
+    """
     private_base_folder()
     with ExitStack() as held:
         for home in _base_folders():  # every list has the oldest, and the same order

@@ -33,7 +33,9 @@ def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
 
 
 def required_rights(folder: Path) -> dict[str, Any]:
-    """Return the uids, gids and capabilities of all threads in the images, as the metadata records them."""
+    """Return the uids, gids and capabilities that any thread in criu's images has, as a dict for the tree's
+    metadata. A container must grant all of them for the job to be restored into it.
+    """
     creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
     capabilities = 0
     for one in creds:
@@ -100,10 +102,11 @@ def tighten(
 
 
 def _remove_labels(folder: Path, of_sockets: str) -> None:
-    """Remove the old node's AppArmor or SELinux labels from the images.
+    """Remove the old node's AppArmor or SELinux labels from criu's images.
 
-    criu refuses labels of another module than the image's (criu/lsm.c, validate_lsm), loads the policies
-    of apparmor.img into the kernel, and gives sockets their old SELinux context, which is another pod's.
+    Left in, they cause three problems. criu refuses to set a label of another security module than the one
+    that the images name (criu/lsm.c, validate_lsm). It loads the policies of apparmor.img into the kernel.
+    And it gives sockets their old SELinux context, which is another pod's.
     """
     (inventory,) = images.load(path := folder / "inventory.img", "inventory", "inventory_entry")
     inventory.ClearField("lsmtype")

@@ -1,10 +1,11 @@
 """Every check of a container's or job's mounts.
 
-- A container that we take from outside, or restore into, needs a root folder and a /proc of its own
-  (:func:`container_mount_problem`), and a new one needs the old one's volumes (:func:`check_volumes`).
-- For a job of the host, criu runs as root in the job's mount namespace, whose mounts decide what root
-  executes. We enter it only if changing it requires root and it shows our own programs
-  (:class:`MountNamespace`).
+- When cw-snapshot runs on the host and takes or restores a job in a container, the container needs a root
+  folder and a /proc of its own (:func:`container_mount_problem`). A new container also needs the old one's
+  volumes (:func:`check_volumes`).
+- For a job in no container, criu runs as root in the job's mount namespace, whose mounts decide what root
+  executes. We enter that namespace only if nobody but root can change it, and if it has the same system
+  programs and libraries as ours (:class:`MountNamespace`).
 
 docs/internals/containers.md says how criu stays outside a container.
 """
@@ -46,9 +47,10 @@ job's mount namespace must not replace them, since criu runs there as root.
 
 
 def container_mount_problem(pid: int, description: str) -> tuple[str, str] | None:
-    """Return why a container's mounts rule out a take or restore from outside, and the fix; else None.
+    """Return why a container's mounts keep cw-snapshot, running outside that container, from taking or
+    restoring a job in it, and the fix; None if they don't.
 
-    :param description: what to call the container if it has the node's root folder.
+    :param description: the words for the container in the message that says it shares the node's root folder.
     """
     if _has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
         return f"{description}, on the node's root folder", "give it a root folder of its own"
@@ -60,9 +62,11 @@ def container_mount_problem(pid: int, description: str) -> tuple[str, str] | Non
 
 
 def has_container_root(init: int, root: Root) -> bool:
-    """Return whether a restore's cw-init has the container's root folder that we checked earlier.
+    """Return whether the cw-init that has entered a container for a restore has the root folder that we
+    checked earlier.
 
-    The user of a rootless container could change the mounts until cw-init had copied them.
+    The owner of a rootless container could have changed its mounts between our check and the moment when
+    cw-init copied the mount namespace.
     """
     return not _has_nodes_root(init) and (PROC / str(init) / "root").samefile(root)
 
@@ -76,8 +80,8 @@ def _has_nodes_root(pid: int) -> bool:
 
 
 def _has_proc(pid: int) -> bool:
-    """Return whether a process has the /proc of its pid namespace. criu's parasite reads /proc/self there
-    (criu/pie/parasite.c, get_proc_fd).
+    """Return whether the /proc that a process sees is that of its own pid namespace. The code that criu
+    injects into the process reads /proc/self there (criu/pie/parasite.c, get_proc_fd).
     """
     with suppress(OSError):
         inside = PROC / f"{pid}/root/proc/{procfs.ns_pid(pid)}/ns/mnt"
@@ -97,8 +101,8 @@ def check_volumes(
     """Yield a finding for each volume of the job's old container that the new one lacks: a refusal if the job
     uses a path in it, else a warning.
 
-    :param then: what the snapshot records about the old container. Older snapshots count some of the
-        runtime's mounts as volumes.
+    :param recorded: what the snapshot records about the old container. Older snapshots list some mounts that
+        the container runtime adds by itself as volumes; those are skipped.
     """
     mounted = {_resolve_mount_point(volume.destination, root) for volume in now.volumes}
     volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in recorded["volumes"]}
@@ -118,8 +122,9 @@ def check_volumes(
 
 
 def _resolve_mount_point(destination: str, root: Root) -> str:
-    """Return a mount point without symbolic links, like the paths of the job's files. Runtimes follow the
-    image's links, such as /var/run.
+    """Return a volume's mount point with symbolic links resolved inside the container, so that it can be
+    compared with the paths of the job's open files. Runtimes follow links in the container image, such as
+    /var/run, when they mount a volume.
     """
     path = PurePosixPath(destination)
     for known in (path, *path.parents):
@@ -152,8 +157,8 @@ def untrusted_namespace_finding(pid: int, why: str) -> Finding:
 
 
 def check_own_mounts(pid: int) -> Iterator[Finding]:
-    """Yield a refusal if a job that runs in no container has a mount namespace that neither we nor its parent
-    have.
+    """Yield a refusal if a job that runs in no container has a mount namespace of its own, shared neither
+    with this process nor with the job's parent. A restore would lose its mounts.
     """
     parent = procfs.read_stat(pid).ppid
     others = {procfs.namespace(os.getpid(), "mnt")}
@@ -171,7 +176,9 @@ def check_own_mounts(pid: int) -> Iterator[Finding]:
 
 
 class MountNamespace(Namespace):
-    """A mount namespace, which decides what programs and libraries criu's paths lead to."""
+    """A job's mount namespace, held open so that we can check it before criu runs there as root. Its mounts
+    decide which programs and libraries criu would load.
+    """
 
     def __init__(self, pid: int) -> None:
         super().__init__(pid, "mnt")
@@ -208,9 +215,12 @@ class MountNamespace(Namespace):
         return None
 
     def _open_inside(self, opened: ExitStack) -> tuple[int, int]:
-        """Open the namespace's root folder and mountinfo. /proc/PID shows only what a chroot leaves of them.
+        """Enter the mount namespace, and return descriptors of its root folder and its mountinfo. Reading
+        them from /proc/PID would not do: for a process in a chroot, that shows only the part inside the
+        chroot.
 
-        The calling thread stays in the namespace (setns(2)): it must import nothing, and end afterwards.
+        The calling thread stays in the namespace (setns(2)), so it must import no Python module, and must end
+        afterwards.
         """
         thread = _close_later(opened, os.open(PROC / "thread-self", os.O_PATH))
         enter_mount_namespace(self._fd)

@@ -47,15 +47,18 @@ def running_in_container() -> bool:
 
 
 def root_identity() -> str:
-    """Identify our root folder by its file system id and inode."""
+    """Return a string that identifies this process's root folder: its file system id and inode. A restore
+    compares it with the one recorded at the take.
+    """
     return f"{os.statvfs('/').f_fsid:x}:{Path('/').stat().st_ino}"
 
 
 def root_of(pid: int, container: Container) -> ContainerRoot:
-    """Open the root folder of a container's process.
+    """Open the root folder of a process in a container, through which we access the container's files.
 
-    The files of a container that an ordinary user made are accessed as that user, who has chosen its mounts
-    even if the process is in our user namespace: after a restore, or with a setuid runtime.
+    If an ordinary user made the container, we access its files with that user's ids, because the user chose
+    its mounts. That holds even if the process is in our user namespace, as it is after a restore or with a
+    setuid runtime.
     """
     root = ContainerRoot(pid, container.upper)
     if container.runtime == SANDBOX and (user := rights.of_process(pid)).uid:
@@ -94,7 +97,9 @@ class Namespace:
 
 
 class UserNamespace(Namespace):
-    """A user namespace. Its creator is root inside and can set up namespaces of every other kind."""
+    """A job's user namespace, held open so that we can check it. One that differs from ours is untrusted: its
+    creator is root inside, and can set up mounts and other namespaces that criu would enter.
+    """
 
     def __init__(self, pid: int) -> None:
         super().__init__(pid, "user")

@@ -84,7 +84,9 @@ def can_trace_us(pid: int) -> bool:
 
 
 def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Yield the findings about a tree in the container whose first process is `init`."""
+    """Yield the warnings and refusals about CAP_SYS_PTRACE and SysV IPC in a tree's container. `init` is the
+    pid of the container's first process.
+    """
     with suppress(procfs.ProcessGoneError):
         if can_trace_us(init):
             yield Finding(

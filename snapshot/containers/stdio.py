@@ -31,14 +31,16 @@ class ContainerStdio:
     """The pipes and files that a tree has open from outside its container."""
 
     streams: dict[str, int] = field(default_factory=dict)
-    """Which standard stream (0, 1, 2, or :data:`NULL` for /dev/null) each pipe or file from outside the
-    container is, by criu's name for it.
+    """Maps criu's name for each pipe or file from outside the container, such as `pipe:[123]`, to the
+    standard stream that it is: 0, 1, 2, or :data:`NULL` for /dev/null.
     """
     findings: list[Finding] = field(default_factory=list)
 
     @property
     def external(self) -> list[str]:
-        """The files to declare with criu's option `external`."""
+        """criu's names for the job's standard streams that are files outside the container. criu can't look
+        them up, so a dump must declare them with its option `external`.
+        """
         return [name for name in self.streams if name.startswith("file[")]
 
 
@@ -92,11 +94,12 @@ def _external_descriptors(
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
-    """Edit criu's images so that the job inherits the new container's stdin, stdout and stderr. Return which
-    of these (0, 1, 2) goes to each of criu's `inherit_fd` keys.
+    """Edit criu's images so that the job inherits the new container's stdin, stdout and stderr. Return a map
+    for criu's option `inherit_fd`: from each name that the images now use to its stream (0, 1 or 2).
 
-    criu would open an inherited pipe anew, as root and with the image's flags (criu/pipes.c, open_pipe). That
-    fails for a socket, and would make a file writable that the placeholder may only read.
+    The streams are recorded as external files, even if they were pipes, because criu reopens an inherited
+    pipe as root and with the image's flags (criu/pipes.c, open_pipe). That fails for a socket, and could give
+    the job write access to a file that the container may only read.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     external = {e.id: (e.reg.name, e.reg) for e in entries if e.reg.ext}

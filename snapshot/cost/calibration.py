@@ -1,7 +1,8 @@
 """Measuring this machine's speed at the operations that make up a pause. Takes about 120 ms.
 
-Each figure is the best of several tries: interference can only make a try slower. Interference must never
-make a figure better, because the best one ever measured is kept.
+Each figure is the fastest of several tries, since other load on the machine can only slow a try down. No
+figure may be computed so that such load makes it look faster: the fastest one ever measured is kept for later
+predictions.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ _WRITE_TRIES = 3
 _PROC_READ_TRIES = 5
 _PROC_READS = 100
 _MOST_OF_A_FORK = 0.2
-"""The largest share of a timed fork that we count as fixed cost, and not as the cost of its test pages. A
-fork without the pages takes 4 to 8 % of the time of one with them; much more is interference.
+"""The largest fraction of a test fork's time that we subtract as fixed cost when computing the cost per page.
+The fixed cost is timed with a fork without the test pages, which normally takes 4 to 8 % as long; much more
+means that other load disturbed it.
 """
 
 
@@ -87,8 +89,8 @@ def _write() -> float:
 
 
 def _read_proc() -> float:
-    """Return the seconds that reading a process's stat file many times takes. It stands for criu's many small
-    queries.
+    """Return the seconds that reading /proc/self/stat many times takes. This is our measure of how fast
+    criu's many small kernel queries are on this machine.
     """
     begin = time.perf_counter()
     for _ in range(_PROC_READS):

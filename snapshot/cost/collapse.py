@@ -77,12 +77,18 @@ class CollapseResult:
     growth_bytes: int = 0
     """The most memory that the new huge pages have added to the job."""
     failed: Counter[str] = field(default_factory=Counter)
-    """Ranges that the kernel refused, by the name of the error: EINVAL where the job forbids huge
-    pages, EAGAIN for pages that are in use or pinned, ENOMEM where no huge page is free."""
+    """For each errno name, how many 2 MiB ranges the kernel refused to turn into a huge page: EINVAL where
+    the job forbids huge pages, EAGAIN for pages that are in use or pinned for DMA, ENOMEM where no huge page
+    is free.
+    """
     stopped: str = ""
-    """Why the collapse stopped early; empty if it tried every candidate."""
+    """Why we stopped making huge pages early, such as a time limit; empty if we tried every suitable 2 MiB
+    range.
+    """
     seconds: float = 0.0
-    """The CPU seconds that making the huge pages took on one core; in a plan, an estimate."""
+    """The seconds that making the huge pages took, in one thread; an estimate if this result is only a
+    prediction.
+    """
 
     def to_json(self) -> dict[str, Any]:
         return {

@@ -20,32 +20,41 @@ _PROCESS_SECONDS = 0.0023
 that make its shadow.
 """
 _THREAD_SECONDS = 0.00023
-"""The cost of stopping, seizing and dumping one more thread."""
+"""The seconds that each further thread of a process adds to a pause, in which it is stopped, attached to and
+dumped.
+"""
 _DESCRIPTOR_SECONDS = 0.000026
-"""The cost of each descriptor, which criu fetches and records."""
+"""The seconds that each open descriptor of the job adds to a pause, in which criu fetches and records it."""
 _CONNECTION_SECONDS = 0.00025
-"""The cost of each connected TCP socket, which criu puts into repair mode to read its queues."""
+"""The seconds that each connected TCP socket adds to a pause: criu puts it into repair mode to read its
+queues.
+"""
 _MAPPING_SECONDS = 0.000005
-"""The cost of each mapping, which criu parses and dumps, and the fork duplicates."""
+"""The seconds that each memory mapping adds to a pause: criu parses and dumps it, and forking the shadow
+duplicates it.
+"""
 _BUSY = 0.7
 """The fraction by which a job that keeps all CPUs busy lengthens the pause, by evicting the kernel and criu
 from the CPU caches: DDP jobs of 9 processes paused 1.7 times as long as idle processes of that shape.
 """
 _ENTRY_SECONDS_PER_BYTE = 0.002 / (1 << 30)
 """The seconds that each byte of private address space adds to a pause on kernels without PAGEMAP_SCAN. There
-criu checks every page, even of a mapping that is only reserved. Our library in criu reports the pages as
-absent, but does not reduce their number.
+criu loops over the pagemap entry of every page, even in a mapping that was never touched. Our library in criu
+makes it skip dumping the pages, but can't shorten that loop.
 """
 _COLD_TABLES = 1.4
 """The factor by which a large job's fork is slower per page than the small fork that we time on this machine,
 whose page tables are in the CPU caches.
 """
 _HUGE_PAGE_PAGES = 18
-"""A huge page costs a fork as much as this many small ones: one entry, and the page table that is kept for
-splitting it (mm/huge_memory.c, copy_huge_pmd). 1 GiB: 1 to 2 ms."""
+"""How many 4 KiB pages take as long to fork as one huge page. For a huge page, fork copies one entry and
+allocates a page table in case the page is split later (mm/huge_memory.c, copy_huge_pmd). Forking 1 GiB of
+them takes 1 to 2 ms.
+"""
 _PINNED_COPIES = 3
-"""The cost of a pinned byte, relative to writing a file in memory. fork copies pinned pages one by one
-(mm/memory.c, copy_present_page), and splits huge ones first: 1 GiB took 1013 ms.
+"""The time that a byte pinned for DMA adds to a pause, relative to writing a byte to a file in memory. fork
+copies pinned pages one by one (mm/memory.c, copy_present_page), and splits huge ones first: 1 GiB took 1013
+ms.
 """
 _SHARED_COPIES = 1.7
 """The time that a byte of shared memory adds to a pause, relative to writing a byte to a file in memory. criu
@@ -73,9 +82,13 @@ class Calibration:
     byte_seconds: float = 0.33e-3 / _MiB
     """The time per byte to write a new file in memory: about 3 GiB/s."""
     look_seconds: float = 6.7e-6
-    """Time to read /proc/PID/stat; a proxy for all of criu's kernel queries."""
+    """The seconds that one read of /proc/PID/stat takes on this machine. The time of criu's many small kernel
+    queries is predicted from it.
+    """
     cores: int = 1
-    """How many processes can fork at the same time."""
+    """The number of CPUs that we may use, and so how many processes can fork their shadows at the
+    same time.
+    """
     measured: bool = False
     """Whether these speeds were measured on this machine. If not, they are those of the machine on which the
     pause model was fitted.
@@ -83,26 +96,31 @@ class Calibration:
 
     @property
     def factor(self) -> float:
-        """How much longer a read of /proc takes here than on the machine on which the pause model was fitted.
-        It scales every cost of a pause but copying.
+        """How many times longer a read of /proc takes here than on the machine on which the pause model was
+        fitted. The predicted costs of a pause are multiplied by it, except those of forking and of copying
+        bytes.
         """
         return self.look_seconds / Calibration().look_seconds
 
 
 @dataclass(frozen=True, slots=True)
 class ForkSize:
-    """What a fork of one process has to copy."""
+    """The amounts of one process's memory that determine how long forking its shadow takes."""
 
     small_pages: int
-    """Present or swapped 4 KiB pages of private memory that no huge page holds."""
+    """The number of 4 KiB pages of the process's private memory, resident or swapped, that are not part of a
+    huge page.
+    """
     huge_pages: int
-    """The number of 2 MiB pages."""
+    """The number of 2 MiB huge pages in the process's private memory."""
     pid: int = 0
     pinned_bytes: int = 0
     """Private memory pinned for DMA (VmPin). A fork copies it instead of sharing it."""
 
     def seconds(self, pace: Calibration) -> tuple[float, float, float]:
-        """Return the fork's time for small pages, for huge pages and for copies of pinned pages."""
+        """Return the predicted seconds that forking the process spends on its small pages, on its huge pages,
+        and on copying its pages that are pinned for DMA.
+        """
         return (
             self.small_pages * _COLD_TABLES * pace.page_seconds,
             self.huge_pages * _HUGE_PAGE_PAGES * _COLD_TABLES * pace.page_seconds,
@@ -125,24 +143,32 @@ class TreeSize:
     threads: int
     descriptors: int
     connections: int
-    """Connected TCP sockets."""
+    """The number of connected TCP sockets that the tree's processes hold."""
     mappings: int
     forks: tuple[ForkSize, ...]
-    """For each process, the pages that forking its shadow has to deal with."""
+    """For each process, its amounts of small, huge and DMA-pinned pages, which determine how long forking its
+    shadow takes.
+    """
     private_bytes: int
-    """Private memory; what forked processes still share counts once."""
+    """The bytes of private memory of all the tree's processes. A page that several still share after a fork
+    counts once.
+    """
     shared_bytes: int
-    """Shared memory and deleted files, which criu copies during the pause; each object once."""
+    """The bytes of the tree's shared memory and deleted files, which criu copies during the pause. A segment
+    or file that several processes use counts once.
+    """
     carried_bytes: int
-    """The bytes that we copy ourselves in the pause: writable files that are on a tmpfs or within the setting
-    `carry_size`, and private pages of hugetlbfs.
+    """The bytes that cw-snapshot, and not criu, copies during the pause: files that the job writes, if they
+    are on a tmpfs or fit the size limit `carry_size`, and private pages of hugetlbfs.
     """
     reserved_bytes: int = 0
     """The size of all private mappings, present or not, on a kernel without PAGEMAP_SCAN, where criu checks
     each of their pages; else 0.
     """
     queues: int = 0
-    """Descriptors of pipes and sockets, whose content criu writes into its images."""
+    """The number of the tree's descriptors that are pipes or sockets, whose buffered data criu writes into
+    its images.
+    """
     busy: float = 0.0
     """Share of the CPUs that the job uses, 0 to 1."""
     gpu_bytes: int = 0
@@ -150,14 +176,16 @@ class TreeSize:
     dump.
     """
     page_table_bytes: int = 0
-    """VmPTE of all processes. Reported, but not part of the model: shared memory and huge pages have tables
-    too, which a fork does not copy (mm/memory.c, vma_needs_copy) or that are empty."""
+    """The bytes of page tables of all the tree's processes (VmPTE). They are reported, but not used to
+    predict the pause: VmPTE includes the tables of shared memory, which a fork does not copy (mm/memory.c,
+    vma_needs_copy), and the empty ones of huge pages.
+    """
     read_in_pause_bytes: int = 0
     """The bytes of memory that are stored before the job resumes, because the shadows might otherwise exceed
     its cgroup's memory limit.
     """
     library_bytes: int = 0
-    """Mapped libraries, which are copied after the pause."""
+    """The bytes of the job's mapped shared libraries that are copied into the snapshot after the pause."""
 
     @property
     def small_pages(self) -> int:
@@ -192,10 +220,12 @@ class PauseParts:
     kernels before 6.7.
     """
     gpus: float = 0.0
-    """Copying GPU memory to the host and back. --max-pause does not bound it."""
+    """The seconds of the pause spent copying GPU memory to the host and back. They don't count towards
+    --max-pause.
+    """
     nccl: float = 0.0
-    """Bringing all ranks to the same NCCL call, and destroying and recreating the communicators. --max-pause
-    does not bound it either.
+    """The seconds of the pause spent bringing all ranks to the same NCCL call, and destroying and recreating
+    the communicators. They don't count towards --max-pause.
     """
     pages: float = 0.0
     """The seconds spent storing pages before the job resumes, where the shadows might otherwise exceed its
@@ -219,16 +249,22 @@ class MeasuredRates:
     bytes_per_second: float
     """Bytes read and stored per second, from the end of the pause to the commit."""
     source: str
-    """Where the figure for the speed of storing comes from, worded for the user."""
+    """Where the assumed speed of storing a snapshot comes from, such as earlier takes or a default, as text
+    to show the user.
+    """
     stored_share: float | None = None
-    """The ratio of stored to read bytes; None if no earlier take measured it."""
+    """The bytes that earlier takes wrote to the repository, after deduplication and compression, divided by
+    the bytes that they read from the job; None if no take has measured it.
+    """
     pause_factor: float = 1.0
-    """Ratio of this job's actual to modelled pauses."""
+    """The ratio of this job's measured pauses in earlier takes to the predicted ones. The next prediction is
+    multiplied by it.
+    """
     gpu_seconds_per_byte: float = _GPU_SECONDS_PER_BYTE
     """The time to copy a byte of GPU memory to the host and back."""
     nccl_seconds: float = 0.0
-    """The seconds that quiescing NCCL and recreating its communicators added to this job's earlier pauses;
-    unknown before its first take.
+    """The seconds that quiescing NCCL and recreating its communicators added to this job's earlier pauses; 0
+    before its first take.
     """
 
 
@@ -241,7 +277,9 @@ class Prediction:
     rates: MeasuredRates
     parts: PauseParts
     durable_seconds: float
-    """The time from the command's start to the commit."""
+    """The predicted seconds from the start of the take command until the snapshot is committed in the
+    repository.
+    """
 
     @property
     def pause_seconds(self) -> float:
@@ -272,8 +310,10 @@ class Prediction:
 
     @property
     def extra_memory_bytes(self) -> int:
-        """The most that shadows can cost: the job rewrites everything while they live. Pinned memory is
-        always copied. So is the host's copy of GPU memory, which the job frees."""
+        """The most extra memory that the shadows can take up, in bytes, which happens if the job rewrites all
+        its private memory while they exist. Two parts always take extra memory: pages pinned for DMA, which
+        fork copies, and the host's copy of GPU memory, which only the shadows keep once the job resumes.
+        """
         return self.facts.private_bytes + self.facts.gpu_bytes
 
     def to_json(self) -> dict[str, Any]:
@@ -305,14 +345,16 @@ _BEFORE_AND_AFTER_OF_PROCESS = 0.015
 
 
 def parallel(costs: Sequence[float], cores: int) -> float:
-    """Return the seconds that tasks of these lengths take on `cores`: the longest task or the sum divided
-    evenly, whichever is more.
+    """Return the seconds that pieces of work with the durations `costs` take when run in parallel on `cores`
+    CPUs: the longest duration, or their sum divided by `cores`, whichever is more.
     """
     return max([sum(costs) / max(1, cores), *costs], default=0.0)
 
 
 def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
-    """Break the predicted pause down into its parts."""
+    """Predict the pause of a tree of this size on this machine, as seconds for each cause: processes,
+    threads, page tables and so on.
+    """
     forks = [fork.seconds(pace) for fork in facts.forks]
     total = sum(map(sum, forks))
     # Each kind's share of the time that the forks take together.

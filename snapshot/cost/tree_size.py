@@ -27,10 +27,14 @@ from cw_snapshot.snapshot.network.socket_peers import tcp_connections
 HUGE_BYTES = PAGE_SIZE * (PAGE_SIZE // 8)
 """The size of a huge page, which replaces one page table: 2 MiB with pages of 4 KiB."""
 _SAMPLES = 4096
-"""Pages sampled to estimate how much a tree's processes share. Each costs 2 µs. A share of one half is
-estimated within 2 % (the standard error of 4096 draws is 0.8 %)."""
+"""How many pages we sample to estimate what fraction of their private memory a tree's processes still share
+after a fork. Each sample costs 2 µs. A fraction of one half is estimated within 2 % (the standard error of
+4096 draws is 0.8 %).
+"""
 _BUSY_SECONDS = 0.06
-"""Measure the job's CPU time for at least this long."""
+"""The shortest interval, in seconds, over which we measure the job's CPU use. CPU time is counted in 10 ms
+ticks, so a shorter one says little.
+"""
 _KERNELS = ("[vdso", "[vvar", "[vsyscall")
 _GONE = (ProcessGoneError, PermissionError)
 
@@ -201,8 +205,9 @@ def _unlinked_file(path: Path) -> tuple[Identity, int] | None:
 
 
 def _unique_share(sums: _TreeTotals) -> float:
-    """Return the fraction of the processes' private memory that is unique. Forked processes share pages at
-    the same addresses, so we sample every n-th page of the address space in all of them.
+    """Return the fraction of the processes' summed private memory that remains when a page shared after a
+    fork counts only once. Forked processes have such pages at the same addresses, so we sample every n-th
+    address in all of them and compare the physical frames.
     """
     if sums.processes < 2 or not sums.private_bytes:
         return 1.0

@@ -1,6 +1,8 @@
-"""The lines of `restore.sh` that check whether the job's owner may open and create the job's files.
+"""Generating the lines of an export's `restore.sh` that check whether the job's owner may open and create the
+job's files.
 
-The script checks names before it starts criu; :mod:`..files.access.owner` has the rule and its exceptions.
+criu opens them as root, so the script checks their paths before it starts criu. :mod:`..files.access.owner`
+has the same check for our own restore, and explains its exceptions.
 """
 
 from __future__ import annotations

@@ -63,14 +63,16 @@ class CriuExport:
             for f in files
             if f.path in copies and original_path(f) != f.path
         ]
-        """The copies of shared libraries that an earlier restore gave the job in place of the machine's own.
-        No machine has them at their paths.
+        """The records of shared libraries that the job maps from private copies, which an earlier restore
+        made because its machine lacked the right version. No other machine has those paths, so the export
+        includes the files.
         """
         self._files = [f for f in files if f.id not in {old.id for old in self._old}]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
-        """Create the files for criu's images and for the job's files that the snapshot stores. `streams` has
-        their sizes. The caller closes the sinks.
+        """Create an empty file in the export folder for each of criu's images and each of the job's stored
+        files. Return a writer for each, keyed by its name in the snapshot; `streams` maps those names to
+        sizes. The caller closes the writers.
 
         :raises NotExportableError: plain criu would restore a damaged job.
         """
@@ -155,8 +157,9 @@ class CriuExport:
         _write(folder / "restore.sh", script(tree), 0o700)
 
     def _point_at_old_libraries(self) -> None:
-        """Make the images name the exported library copies through /proc/1/cwd, so that the folder can be
-        moved. criu is the job's pid 1, and works in it.
+        """Make criu's images refer to the exported copies of the job's libraries by paths below /proc/1/cwd,
+        so that the export folder can be moved. In the restore script, criu is pid 1 of the job's pid
+        namespace, and has that folder as its working directory.
         """
         edits = {}
         for record in self._old:

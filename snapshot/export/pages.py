@@ -44,17 +44,20 @@ class PagesImage:
         return self._offsets[run] + address - self._starts[run]
 
     def zero(self, start: int, nbytes: int) -> None:
-        """Do nothing: the file starts out zeroed, and zero pages that criu does not need are not listed."""
+        """Accept a range of all-zero pages, and write nothing. criu's pages file starts out zeroed, and has
+        no place at all for zero pages of anonymous memory.
+        """
 
     def close(self) -> None:
         os.close(self._fd)
 
 
 def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
-    """List the private pages of a process in its images, and make room for them.
+    """Add a process's private pages to its `pagemap-PID.img`, and make room for their content in its
+    `pages-ID.img`.
 
     :param data, zeros: the spans of its pages that have content, and that are all zeros, ascending.
-    :returns: where the bytes of `data` go.
+    :returns: the writer that puts the content of the `data` pages into that room.
     """
     stored = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
     own = [(start, end - start) for start, end in Ranges.of(stored).widened(PAGE_SIZE)]
@@ -83,8 +86,9 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
 
 
 def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
-    """Return the zero pages that must be in the images: those of private file mappings, where an absent page
-    would show the file. Both arguments are ascending.
+    """Return those spans of all-zero pages that criu's images must contain: the ones in private file
+    mappings, where a page that is left out would be restored with the file's content. Both arguments are
+    sorted by address.
     """
     found = []
     at = 0

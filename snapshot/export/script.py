@@ -1,5 +1,5 @@
-"""Generating an export's `restore.sh`, which does the extra steps of our restore, and `RESTORE.md`, which
-lists the requirements.
+"""Generating two files of an export for plain criu: `restore.sh`, which checks and recreates the job's files
+and then runs criu, and `RESTORE.md`, which tells the user what the restore needs.
 """
 
 from __future__ import annotations
@@ -170,7 +170,9 @@ _OPTIONS = (
     "--link-remap",
     "--manage-cgroups=ignore",
 )
-"""criu's command line options that match `criu.options.restore_options`."""
+"""The command line options with which an export's `restore.sh` runs criu. They match those that our own
+restore sends over RPC (`criu.options.restore_options`).
+"""
 
 _PAGE = """\
 # {title}
@@ -202,15 +204,19 @@ class ExportedTree:
     """The inputs for `restore.sh` and `RESTORE.md`."""
 
     title: str
-    """Which job, snapshot and node it is."""
+    """The heading for `RESTORE.md` and `restore.sh`, which names the exported job, snapshot and node."""
     metadata: Mapping[str, Any]
     """The tree's metadata, as :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote it."""
     files: Sequence[FileRecord]
     pipes: Mapping[str, int]
-    """The pipes that led out of the job, each with the number of the standard stream that it was."""
+    """Maps the name of each pipe between the job and a process outside it to the job's standard stream (0, 1
+    or 2) that it was. `restore.sh` gives the job its own stream of that number instead.
+    """
     pid_floor: int
     table: str
-    """The nftables table that locks the job's connections until all of them exist; empty if it has none."""
+    """The name of the nftables table that drops the packets of the job's TCP connections until both ends are
+    restored; empty if the job has no connections.
+    """
     owner: int
     """Uid of the job's recorded owner."""
     privileges: Sequence[str]
@@ -218,7 +224,9 @@ class ExportedTree:
     collectors: Sequence[str] = ()
     """Paths of the datagram sockets outside the job that it is connected to."""
     remade: Sequence[str] = ()
-    """The folders in which criu recreates sockets and deleted files, if the owner is not root."""
+    """The folders in which criu, as root, recreates the job's unix sockets and deleted files. `restore.sh`
+    checks that the job's owner may write to them. Empty if the owner is root.
+    """
 
 
 def script(tree: ExportedTree) -> bytes:
@@ -241,8 +249,9 @@ def script(tree: ExportedTree) -> bytes:
 
 
 def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.RequiredPath]) -> list[str]:
-    """Return the script's checks of the paths' owners. Each line has many paths: a process for each would
-    take a second for a training job's libraries.
+    """Return the lines of `restore.sh` that check that each path of the job has the expected owner, and leads
+    through no user's symbolic link. Each line checks many paths: a command for each path would take a second
+    for a training job's libraries.
     """
     paths: dict[str, list[str]] = {}
     for place in places:
@@ -266,7 +275,9 @@ def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _file_lines(tree: ExportedTree) -> list[str]:
-    """Return the script's lines about files: all checks, then all changes. Every word is quoted."""
+    """Return the lines of `restore.sh` that check the job's files and folders, followed by the lines that
+    recreate missing ones. Every argument is quoted for the shell.
+    """
     files, places = primary_records(tree.files), required_paths.from_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]

@@ -1,8 +1,9 @@
 """Finding which of this machine's GPUs a process may open. Those are the job's GPUs; the others belong to
 other jobs.
 
-A container has the device files of its own GPUs only, and Slurm leaves all files in place but forbids the
-others in a cgroup. We let the kernel check both, since the rules of cgroup version 2 are a BPF program.
+A container has the device files of its own GPUs only. Slurm leaves all device files in place, but forbids
+those of other jobs in a cgroup. In both cases we ask the kernel whether access is allowed, since the device
+rules of cgroup version 2 are a BPF program, not a list that we could read.
 """
 
 from __future__ import annotations
@@ -41,10 +42,11 @@ may hang.
 
 
 def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, int]:
-    """Return the N of each GPU's /dev/nvidiaN, by UUID; empty unless all are known. It often differs from
-    nvidia-smi's index.
+    """Return a map from each GPU's UUID to the N of its /dev/nvidiaN; empty unless N is known for all GPUs. N
+    often differs from the GPU's index in nvidia-smi.
 
-    :param descriptions: the driver's `information` files, in the order of their PCI addresses.
+    :param descriptions: the texts of /proc/driver/nvidia/gpus/*/information, in the order of the GPUs' PCI
+        addresses.
     """
     listed = [
         (uuid[1] if (uuid := re.search(r"^GPU UUID:\s*(\S+)", text, re.MULTILINE)) else "", int(minor[1]))
@@ -88,7 +90,9 @@ def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
 
 
 def _access_key(pid: int) -> tuple[bytes, object]:
-    """Return a key that is equal for processes with the same cgroups and mounts."""
+    """Return a key that is equal for processes with the same cgroups and mount namespace. They may open the
+    same GPUs, so only one of them needs checking.
+    """
     folder = procfs.PROC / str(pid)
     return (folder / "cgroup").read_bytes(), (folder / "ns/mnt").readlink()
 
@@ -116,7 +120,9 @@ def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -
 
 
 def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
-    """Return the device files that the cgroups of a process allow."""
+    """Return those of `fds`, our descriptors of GPU device files, whose devices the cgroups of process `pid`
+    let it read and write.
+    """
     words = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
     helper = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
     assert helper.stdout is not None

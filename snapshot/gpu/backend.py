@@ -1,7 +1,7 @@
-"""The interface through which we save and restore GPU state with a vendor's driver, and its implementations
-for no GPU and for AMD's, which save nothing.
+"""The interface through which we save and restore GPU state with a vendor's driver.
 
-NVIDIA's backend, which can, is in cuda.py.
+Two implementations that save nothing are here too: one for jobs without GPUs, and one that refuses AMD's. The
+working one, for NVIDIA, is in cuda.py.
 """
 
 from __future__ import annotations
@@ -52,28 +52,32 @@ class GpuProcessStoppedError(CwError):
 
 
 class DriverFeature(Enum):
-    """A feature that we need of a GPU driver. The values complete an error message."""
+    """A checkpoint feature that we need of a GPU driver. Each value ends the error message "can't restore the
+    job's memory to ...".
+    """
 
     CHECKPOINTS = "its GPUs"
-    """Processes can be taken and resume on the same GPUs."""
+    """The driver can save a process's GPU state, and put it back on the same GPUs."""
     OTHER_GPUS = "other GPUs than it had"
-    """Processes can resume on other GPUs."""
+    """The driver can put a process's saved GPU state on other GPUs than those it was saved from."""
 
 
 class GpuBackend(ABC):
-    """A vendor's driver. An instance controls the GPU state of one or more processes on one node.
+    """The interface to a vendor's GPU driver. An instance saves and brings back the GPU state of one or more
+    processes on one node.
 
-    A process is `running`, `locked` or `checkpointed`. The methods from `prepare` to `unlock` each move all
-    processes to the next state concurrently. Moving them one at a time would deadlock ranks that wait for
-    each other. They return when all have arrived, and fail when the driver refuses, crashes or has not
-    answered after `limit` of wall-clock time. Then some processes may have arrived, and `unlock` is next.
+    A process is `running`, `locked` (its GPU calls block) or `checkpointed` (its GPU memory is on the host).
+    The methods from `prepare` to `unlock` each act on all processes concurrently; one at a time would
+    deadlock ranks that wait for each other. A method fails when the driver refuses, crashes or has not
+    answered after `limit` of wall-clock time. Some processes may then have changed state, so the caller must
+    call `unlock`.
 
     The driver runs inside the processes, so we never call it while one is stopped by a signal: it would not
-    answer. If we die, the processes are restored without us.
+    answer. If this process dies, a helper process gives them their GPU state back.
 
-    :param pids: in our pid namespace; `PID:THREAD` if the driver's thread is known. A stopped process can't
-        report it.
-    :param log: file that records what was done after we died.
+    :param pids: the processes, by their pids in this process's pid namespace; `PID:THREAD` if the id of the
+        driver's thread is known, which a stopped process can't report.
+    :param log: file in which the helper records what it did after this process died.
     """
 
     devices: ClassVar[tuple[str, ...]]
@@ -104,9 +108,10 @@ class GpuBackend(ABC):
         """
 
     def prepare(self, limit: timedelta) -> None:
-        """Check that every process runs, has a working driver and is held by nobody else. They keep running.
+        """Check that each of the job's GPU processes is running, has a working GPU driver, and is not under
+        the control of a debugger or another take. They keep running.
 
-        :raises GpuStepFailedError: the step failed; the other steps raise it too.
+        :raises GpuStepFailedError: the check failed. The methods for the later steps raise it too.
         """
         self._step("prepare", limit)
 
@@ -115,18 +120,22 @@ class GpuBackend(ABC):
         self._step("lock", limit)
 
     def checkpoint(self, limit: timedelta) -> None:
-        """Move GPU memory to the processes' host memory, close the devices and hold the threads."""
+        """Move the processes' GPU memory into their host memory, and close their GPU device files. The job's
+        own threads are kept from running, since they could crash without that memory.
+        """
         self._step("checkpoint", limit)
 
     def open(self, limit: timedelta) -> None:
-        """Release the job's threads, which were held since GPU memory moved to the host, so that the SIGSTOP
-        just sent stops them like any others.
+        """Detach from the job's threads, which we have kept from running since its GPU memory moved to the
+        host. Call it right after sending SIGSTOP: they then stop as usual, and criu can attach to them.
+        :meth:`close` is the reverse.
         """
         self._step("open", limit)
 
     def close(self, limit: timedelta) -> None:
-        """Continue the stopped processes, in place of a plain SIGCONT, so that only the GPU driver's thread
-        runs in each. The job's own threads stay held until their GPU memory is back.
+        """Take hold of the job's own threads again, the reverse of :meth:`open`, and continue the stopped
+        processes. Unlike after a plain SIGCONT, only the GPU driver's thread then runs in each, until the
+        job's memory is back on the GPUs.
         """
         self._step("close", limit)
 
@@ -138,13 +147,14 @@ class GpuBackend(ABC):
 
     @abstractmethod
     def unlock(self, limit: timedelta) -> None:
-        """Let the job's GPU calls and threads continue, whichever step was reached. GPU memory still on the
-        host is restored first.
+        """Let the job's GPU calls and threads continue, however far saving its GPU state had got. GPU memory
+        that is still on the host is copied back first.
 
-        :param limit: excludes time during which somebody else has stopped a process, but such a stop is
-            reported.
-        :raises GpuProcessStoppedError: one has been stopped for that long. See :meth:`leave`.
-        :raises GpuLostError: one could not be restored. It stays held until :meth:`end`.
+        :param limit: the time limit. Time during which a process is stopped by a signal that we did not send
+            does not count.
+        :raises GpuProcessStoppedError: such a stop has itself lasted for `limit`. See :meth:`leave`.
+        :raises GpuLostError: a process could not get its GPU state back. Its threads stay blocked until
+            :meth:`end`.
         """
 
     @abstractmethod
@@ -155,28 +165,31 @@ class GpuBackend(ABC):
 
     @abstractmethod
     def restore_info(self) -> list[dict[str, int]]:
-        """Return, for each living process, its `pid` and the id of the GPU driver's `thread` in it, both in
-        its own pid namespace. A restore needs them.
+        """Return a dict for each of the job's GPU processes, with its `pid` and the id of the GPU driver's
+        `thread` in it, both as seen in the job's pid namespace. The snapshot stores them, since a restored
+        process is stopped and can't be asked for that thread.
         """
 
     @abstractmethod
     def set_guard(self, pid: int) -> None:
-        """Record the guard's pid before the SIGSTOP. If we die, the guard leaves these processes stopped, and
-        their GPU state is restored after it exits.
+        """Tell our GPU helper process the guard's pid; call it before the SIGSTOP. If the take dies, the
+        guard leaves the GPU processes stopped, and the helper waits for the guard to exit before it copies
+        their memory back to the GPUs.
         """
 
     @abstractmethod
     def leave(self) -> None:
-        """Give up control of the processes without waiting. Their GPU state is restored without us when they
-        resume.
+        """Give up control of the GPU processes without waiting, when a signal that we did not send has
+        stopped one. Our GPU helper process stays behind, and copies their memory back to the GPUs once they
+        get a SIGCONT.
         """
 
     @abstractmethod
     def end(self, *, done: bool = True) -> None:
         """Give up control of the GPU processes at the end of a take or restore.
 
-        :param done: nothing is left to restore. Otherwise they are restored first, or killed if their restore
-            is incomplete.
+        :param done: True if no GPU memory is left to copy back. If False, the processes of a take first get
+            their GPU state back, and those of an unfinished restore are killed.
         """
 
     @abstractmethod

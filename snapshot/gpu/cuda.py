@@ -38,7 +38,9 @@ _RESUME_STEPS = ("close", "restore", "back")
 
 
 def describe(process: Mapping[str, Any]) -> str:
-    """Format the driver's answer about a process as evidence."""
+    """Return a line for an error message that says how a call to the GPU driver went for one process, and
+    which state the process is in.
+    """
     if process["outcome"] == "done":
         stopped = ", stopped by a signal" if process["stopped"] else ""
         return f"pid {process['pid']}: {process['state']}{stopped}"
@@ -52,8 +54,8 @@ def describe(process: Mapping[str, Any]) -> str:
 
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
-    """Return the processes that the driver reports as not using CUDA. The driver may take seconds
-    to start.
+    """Return those of `pids` that NVIDIA's driver reports as not using CUDA. The call may take seconds,
+    because the driver has to start.
     """
     limit = round(_QUERY_LIMIT.total_seconds() * 1000)
     done = subprocess.run(
@@ -69,8 +71,9 @@ class CudaBackend(GpuBackend):
     """Controls the GPU state of CUDA processes through one running cw-gpu, our helper program that calls the
     driver.
 
-    :param replaced: for restores only: which GPU replaces which, by UUID. If we die or don't finish, the
-        processes are then killed instead of resumed.
+    :param replaced: given only when a snapshot is restored: maps the UUID of each GPU at the take to that of
+        its replacement. If it is given and we die or abort, cw-gpu kills the half-restored processes instead
+        of resuming them.
     """
 
     devices = ("/dev/nvidia",)
@@ -80,21 +83,25 @@ class CudaBackend(GpuBackend):
     ) -> None:
         super().__init__(pids, log)
         self.seconds: dict[str, float] = {}
-        """Time per kind of driver call, for the slowest process, summed over all steps."""
+        """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
+        each call concurrently, so only the slowest one's time is added.
+        """
         self._processes: list[dict[str, Any]] = []
         self._crash_instructions: list[str] = []
-        """What we have told cw-gpu, our helper that calls the driver, so that it can finish on its own if we
-        die.
+        """The command lines that tell cw-gpu, our helper that calls the driver, what to do with the job if
+        this process dies. They are kept so that we can send them again to a restarted cw-gpu.
         """
         self._half_made = replaced is not None
         if replaced is not None:
             self._crash_instructions = ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
         self._only_looked = False
         self._gone: list[dict[str, Any]] = []
-        """Processes that exited while being restored."""
+        """The driver's reports about the job's processes that exited while their memory was being copied back
+        to the GPUs.
+        """
         self._waits = False
-        """Whether our helper cw-gpu is still in a driver call that can only finish when somebody resumes a
-        stopped process.
+        """Whether cw-gpu, our helper that calls the driver, is blocked in a call because a process of the job
+        is stopped by a signal. The call finishes only after that process gets a SIGCONT.
         """
         self._process: subprocess.Popen[bytes]
         self._start(list(map(str, pids)))
@@ -182,8 +189,8 @@ class CudaBackend(GpuBackend):
         return answer
 
     def _replace(self, limit: timedelta) -> None:
-        """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. Any process
-        whose threads the old one held has stopped.
+        """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. The job's
+        processes that the old one was tracing stopped when it died, and the new one takes them over.
         """
         self.end(done=False)
         self._start([f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids)))

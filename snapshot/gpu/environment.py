@@ -38,17 +38,18 @@ knows the library's path. Older agents ignore it.
 """
 
 _AFTER_A_RESTORE = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
-"""The environment variables without which NCCL communicators that are created after a restore fail or wait
-forever.
+"""The names of the NCCL environment variables that must be 0 in a job. Otherwise the communicators that it
+creates after a restore fail or wait forever.
 """
 
 
 def for_snapshots(job: str, tree: int, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables to add to a tree's environment. Those that are already set are kept.
+    """Return the NCCL and torch environment variables that a tree of a GPU job needs in order to be taken and
+    restored, except those that `environment` already sets.
 
-    NCCL recognizes ranks on the same host by a hash that it keeps across a restore. On new nodes, ranks on
-    different hosts could seem to share one, and their data would be wrong (NVIDIA/nccl#2348). So each tree
-    counts as one host.
+    NCCL_HOSTID is among them, with another value for each tree. NCCL recognizes ranks on the same host by a
+    hash that it keeps across a restore. On new nodes, ranks on different hosts could otherwise seem to share
+    one, and exchange wrong data (NVIDIA/nccl#2348).
     """
     wanted = {**NEEDED, "NCCL_HOSTID": f"{job}-{tree}"}
     return {name: value for name, value in wanted.items() if name not in environment}

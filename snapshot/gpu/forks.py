@@ -1,7 +1,8 @@
 """Handling children that are forked after CUDA has started, such as a data loader's workers.
 
-libcwnccl.so makes them release the GPU files and mappings that they inherit (nccl_ckpt_c/forks.cc). A take
-waits for those that are just doing so, and says why any other has not.
+criu can't dump the GPU device files and mappings that they inherit, so our preloaded libcwnccl.so makes them
+release those (nccl_ckpt_c/forks.cc). A take waits for children that are still doing so, and tells the user
+what to do about a child that keeps them.
 """
 
 from __future__ import annotations
@@ -17,22 +18,24 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 
 KEEP_GPU_VARIABLE = "CWSNAP_FORK_KEEPS_GPU"
-"""The job's environment variable that makes forked children keep what they inherit of the GPU."""
+"""The environment variable by which a job makes its forked children keep the GPU descriptors and mappings
+that they inherit. By default our preloaded library closes them, since criu can't dump them.
+"""
 
 _RELEASED_PATHS = ("/dev/nvidia", "/dev/shm/nccl-", "/dev/shm/cuda.shm.")
 _RELEASE_LIMIT = timedelta(seconds=5)
-"""How long a new child may take to release the GPU. It needs milliseconds, or tenths of a second if the
-driver's memory is not cached.
+"""How long a newly forked child may take to close the GPU descriptors and mappings that it has inherited. It
+needs milliseconds, or tenths of a second if the driver's memory is not cached.
 """
 _POLL = timedelta(milliseconds=10)
 _FORKSERVER_ADVICE = "`multiprocessing_context='forkserver'` for data loaders"
 
 
 def wait_for_forked_children(tree: trees.Tree) -> list[ProcessInfo]:
-    """Wait until no newly forked child is still releasing the GPU, and return the information on all
-    processes of the tree.
+    """Wait until every newly forked child in the tree has closed the GPU descriptors and mappings that it
+    inherited. Return what /proc then shows about each process of the tree.
 
-    Data loaders fork new workers in each epoch, so a take may meet one at any step.
+    Data loaders fork new workers in each epoch, so a take may meet one at any time.
     """
     with suppress(trees.TreeGoneError):
         tree = trees.find(tree.root.pid)
@@ -72,7 +75,9 @@ def _keeps_gpu(one: ProcessInfo) -> bool:
 
 
 def fix_for(child: ProcessInfo) -> str:
-    """Return the advice for a child of a CUDA process that has a GPU's device files open."""
+    """Return the fix to show the user when a forked child of a CUDA process still has a GPU's device files
+    open, which prevents a take.
+    """
     if not _has_library(child):
         return (
             "start the job with `run --gpu`, `resume-or-run --gpu` or `cw-standby --gpu`, whose library "

@@ -30,8 +30,8 @@ for number in range(nvmlDeviceGetCount()):
     sizes = [size >> 20 for size in (memory.total, memory.used, memory.free)]
     print(nvmlDeviceGetUUID(gpu), nvmlDeviceGetName(gpu), *sizes, "Enabled" if mig else "", sep=", ")
 """
-"""A script that prints what nvidia-smi would. Containers may have the driver's library without that
-program.
+"""A Python script that lists the GPUs and their memory through nvidia-ml-py, in the format of `nvidia-smi
+--query-gpu`. Containers may have the driver's library but no nvidia-smi.
 """
 _NVML_PROCESSES = """
 from pynvml import *
@@ -75,8 +75,8 @@ class GpuDevice:
     mig: bool = False
     """The GPU is partitioned, so the driver can't checkpoint processes on it."""
     pids: frozenset[int] | None = None
-    """After :func:`attribute_to_job`: the job's processes that have memory on it. None if the driver does not
-    tell.
+    """The pids of the job's processes that have memory on this GPU. None until :func:`attribute_to_job` sets
+    it, or if the driver does not report them.
     """
     shared: bool = False
     """Whether processes outside the job have memory on this GPU; `used` then counts only the job's. Set by
@@ -91,7 +91,7 @@ class GpuContext:
     uuid: str
     pid: int
     used: int | None
-    """The size in bytes; None if the driver does not report it."""
+    """The bytes of memory that the process has on the GPU; None if the driver does not report them."""
 
 
 def parse(text: str) -> list[GpuDevice]:
@@ -160,9 +160,11 @@ def contexts() -> list[GpuContext]:
 def attribute_to_job(
     gpus: Sequence[GpuDevice], running: Sequence[GpuContext], pids: Collection[int]
 ) -> list[GpuDevice]:
-    """Return a job's GPUs, with only the job's own memory counted as used. If the driver does not name the
-    job's processes (as in another pid namespace) or their sizes, all memory counts: too much is safer than
-    too little.
+    """Return copies of a job's GPU records in which `used` counts only the memory of the job's processes,
+    `pids`.
+
+    If the driver does not report those processes (as in another pid namespace) or their sizes, all memory in
+    use counts as the job's: overestimating what it needs is safer than underestimating.
     """
     own = [one for one in running if one.pid in pids]
     if not own or any(one.used is None or one.uuid not in {gpu.uuid for gpu in gpus} for one in own):
@@ -177,9 +179,11 @@ def attribute_to_job(
 
 
 def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[str, int]:
-    """Return the bytes that a job freed between two readings, by GPU UUID. A restore will need them.
+    """Return, for each GPU's UUID, the bytes that a job freed when its GPU memory moved to the host, from
+    readings before and after. As much must be free to copy it back.
 
-    On a shared GPU the job's own use counts, because the difference would include what others did meanwhile.
+    On a GPU that other jobs use too, the job's own use before the move is returned, because the difference
+    would include what they did meanwhile.
     """
     now = {gpu.uuid: gpu.used for gpu in after}
     return {
@@ -193,9 +197,11 @@ def fits(needed: int, free: int) -> bool:
 
 
 def shortfalls(wanted: Mapping[str, int], gpus: Sequence[GpuDevice]) -> list[str]:
-    """Return a line for each GPU that has less free memory than `wanted`.
+    """Return a line for an error message about each GPU that has fewer bytes free than `wanted` gives for its
+    UUID.
 
-    A restore that runs out of memory is final: the driver never retries (NVIDIA/cuda-checkpoint#44).
+    We check beforehand because the driver gives a process only one try at getting its GPU memory back, even
+    if that fails for lack of memory (NVIDIA/cuda-checkpoint#44).
     """
     free = {gpu.uuid: gpu.free for gpu in gpus}
     return [

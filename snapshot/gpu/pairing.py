@@ -1,7 +1,7 @@
-"""Choosing which GPU replaces which in a restore.
+"""Choosing, in a restore, which of this machine's GPUs replaces each GPU that the job had at the take.
 
-The driver wants a pair for every GPU that the processes could open, used or not (cuda.h,
-CUcheckpointRestoreArgs), and none if all stay.
+The driver wants an (old, new) pair for every GPU that the processes could open, used or not (cuda.h,
+CUcheckpointRestoreArgs), and no pairs at all if the job gets the same GPUs.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
 
 _BUSY = 1 << 30
-"""The bytes in use from which a GPU counts as busy, and is chosen last. An idle GPU shows a few hundred MiB
-with some drivers.
+"""The bytes of used memory from which a GPU counts as busy with another job, so that a restore picks it last.
+An idle GPU shows a few hundred MiB with some drivers.
 """
 
 
@@ -25,15 +25,18 @@ class SavedGpu:
     name: str
     total: int
     needed: int = 0
-    """The memory that the job had on it."""
+    """The bytes that the job had on this GPU at the take, and so needs free on the GPU that it is restored
+    to.
+    """
 
 
 def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str, str] | None:
-    """Return the new UUID for each old one: empty if the job gets the same GPUs, None if there are too few of
-    a model.
+    """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
+    replaces it. It is empty if the job gets the same GPUs, and None if there are too few of a model.
 
-    A GPU that is still there stays. The others pair up in order, which keeps a rank beside its NIC and NUMA
-    node. Only one whose memory would not fit goes elsewhere; if it fits nowhere, the caller has to refuse.
+    The job keeps each GPU that is still there. The others are paired in order, which keeps a rank beside its
+    NIC and NUMA node. That order is broken only where the job's memory would not fit; if it fits on no GPU,
+    the caller has to refuse the restore.
     """
     stay = {old.uuid for old in before} & {new.uuid for new in now}
     found = {uuid: uuid for uuid in stay}
@@ -49,11 +52,11 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
 
 
 def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
-    """Assign a new GPU to each of the snapshot's GPUs of one model, in order, as far as the job's memory fits
-    on them.
+    """Return a map from the UUID of each of the snapshot's GPUs of one model to that of its replacement. They
+    are paired in order, except where the job's memory would not fit.
 
-    The GPU with the largest need chooses first: whatever has room for it has room for the rest, so it can't
-    choose badly.
+    The old GPU that held the most memory is paired first. Any new GPU with room for that has room for each of
+    the others, so no choice spoils a later one.
     """
     meant_for = dict(zip(offered, leaving, strict=False))
     left, found = list(offered), {}
@@ -73,11 +76,11 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
 
 
 def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
-    """Return the job's GPUs for an older snapshot that lists all GPUs of its node; all of them if that is
-    ambiguous.
+    """Guess which GPUs the job had, for a snapshot of an older release, which lists all GPUs of its node.
+    Return all of them if that is ambiguous.
 
-    Such a snapshot records what anybody freed during the take, so it may miss an idle GPU or include another
-    job's.
+    The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
+    job had nothing, and may include one on which another job freed memory.
     """
     used = [old for old in node if old.needed]
     if not 0 < len(now) < len(node):

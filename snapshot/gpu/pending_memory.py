@@ -1,6 +1,8 @@
-"""Recording how much GPU memory is needed to resume processes that stay stopped after a take.
+"""Recording how much GPU memory a job needs back when a take had to leave it stopped, because other programs
+had taken that memory.
 
-A restore that runs out of GPU memory is final: the driver never retries.
+`gpu-back` checks that as much is free before it resumes the job: the driver allows only one try at copying
+the memory back.
 """
 
 from __future__ import annotations

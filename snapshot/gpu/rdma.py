@@ -17,12 +17,14 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
 _FILE = re.compile(r"uverbs[0-9]{1,5}")
 _NAME = re.compile(rb"[!-~]{1,63}")
-"""A valid device name: at most IB_DEVICE_NAME_MAX bytes, less the final zero."""
+"""The pattern of a valid RDMA device name: up to 63 printable bytes, which is IB_DEVICE_NAME_MAX less the
+final zero.
+"""
 
 
 def _name(file: str, root: Root) -> str:
-    """Return the device name of a uverbs file; empty if unknown (Linux's
-    Documentation/ABI/stable/sysfs-class-infiniband).
+    """Return the name of the RDMA device, such as `mlx5_0`, behind a file /dev/infiniband/uverbsN; empty if
+    unknown (Linux's Documentation/ABI/stable/sysfs-class-infiniband).
     """
     with suppress(OSError), open_path(resolve(f"{CLASS}/{file}/ibdev", root), root) as held:
         if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there

@@ -41,7 +41,8 @@ _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 
 
 def process_metadata(member: TreeProcess) -> dict[str, Any]:
-    """Return the metadata of a living process that criu's images lack. It is slow, so call it before the
+    """Return what the snapshot's metadata records about one running process: its name, command line,
+    environment, uid, thread count and resident size. Reading them from /proc is slow, so call it before the
     pause.
     """
     base = Path(f"/proc/{member.pid}")
@@ -58,7 +59,9 @@ def process_metadata(member: TreeProcess) -> dict[str, Any]:
 
 
 def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[str, Any]:
-    """Return a process's metadata from criu's images, for one that started after we inspected the others."""
+    """Return a process's pid, name, uid and thread count from criu's images. This is for a process that
+    started after we had read the others from /proc, just before the pause.
+    """
     facts: dict[str, Any] = {"pid": task.ns_pid}
     if images.has_memory(folder, task.ns_pid):
         (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
@@ -82,7 +85,9 @@ class RootProcessInfo:
     """What a take needs to know about the root process of a tree."""
 
     shell_job: bool
-    """True if the root is no session leader, as after a plain `python train.py &`."""
+    """True if the tree's root process is no session leader, as after a plain `python train.py &`. criu then
+    needs its option `--shell-job`.
+    """
     stdio: dict[str, str]
     """Where the root process's descriptors 0, 1 and 2 lead, as their links in /proc/PID/fd read."""
     began: float
@@ -90,11 +95,17 @@ class RootProcessInfo:
     uid: int
     tmpdir: str
     cgroups: cgroup_files.CgroupView = cgroup_files.CgroupView()  # noqa: RUF009 (frozen)
-    """The root's cgroups, read early in case the job exits right after the pause."""
+    """The cgroups of the tree's root process. They are read before the pause, in case the job exits right
+    after it.
+    """
     given: tuple[str, ...] = ()
-    """The paths of the standard streams that the superuser opened for the job."""
+    """The paths of the files that the superuser opened as the job's stdin, stdout or stderr. A restore
+    reopens them even if the job's owner could not.
+    """
     log: log_pipe.LogPipe | None = None
-    """The pipe to the job's log, if any. :attr:`stdio` then has the log's path in place of the pipe."""
+    """The pipe through which the job's output goes to cw-init and on to the log file; None if there is none.
+    :attr:`stdio` names the log file in place of this pipe.
+    """
 
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
@@ -117,8 +128,8 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
-    """Return the environment variables in which a restored job's cw-init keeps facts about the job's original
-    start, so that later takes can read them.
+    """Return the environment variables for a restored job's cw-init. They keep, for later takes to read, when
+    the job first started and which files the superuser opened as its standard streams.
     """
     return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
 
@@ -210,10 +221,10 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
 
 
 def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
-    """Return the TCP and UDP sockets of a running tree, in the form of :func:`sockets`
-    (Documentation/networking/proc_net_tcp.rst).
+    """Return the kind, state and endpoints of each TCP and UDP socket of a running tree, from /proc/PID/net
+    (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`.
 
-    :param links: the link texts of its descriptors.
+    :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
     """
     found = []
     for name in ("tcp", "tcp6", "udp", "udp6"):

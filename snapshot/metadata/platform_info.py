@@ -62,8 +62,9 @@ _INSTRUCTION_PREFIXES = (
     "xop",
     "xsave",
 )
-"""Flags of /proc/cpuinfo that a program may use to select code paths (arch/x86 cpufeatures.h); the others
-describe the kernel, bugs and virtualisation."""
+"""The prefixes of the flags in /proc/cpuinfo that name CPU instructions which a job may use, so that a
+restore needs them too (arch/x86 cpufeatures.h). The other flags describe the kernel, bugs and virtualisation.
+"""
 
 
 @cache
@@ -99,8 +100,8 @@ def describe_machine(criu: Criu) -> dict[str, Any]:
 
 
 def page_size(recorded: Mapping[str, Any]) -> str:
-    """Return the page size in bytes from a machine's description. x86_64 has only one, and does not record
-    it.
+    """Return the page size in bytes of the machine that a snapshot was taken on. Snapshots from x86_64 don't
+    record it, since it is always 4096 there.
     """
     return str(recorded.get("page_size", 4096))
 
@@ -108,8 +109,9 @@ def page_size(recorded: Mapping[str, Any]) -> str:
 def check_seccomp() -> Iterator[Finding]:
     """Yield a refusal if cw-snapshot itself runs under a seccomp filter.
 
-    A tracer that has a filter, even one that allows everything, may not suspend the filters of others
-    (kernel/ptrace.c, check_ptrace_options). criu and the shadow maker do that, and inherit ours.
+    criu and our code that forks the shadows must suspend the job's seccomp filters with ptrace. They would
+    inherit this process's filter, and the kernel forbids that to a tracer with any filter, even one that
+    allows everything (kernel/ptrace.c, check_ptrace_options).
     """
     mode = procfs.status(os.getpid()).get("Seccomp", "0")
     if mode != "0":
@@ -178,8 +180,8 @@ def _check_processor(recorded: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def check_compatibility(recorded: Mapping[str, Any], criu: Criu) -> list[Finding]:
-    """Return the findings that keep a snapshot from running here. `then` describes the machine that
-    took it.
+    """Return the refusals that keep a snapshot from being restored on this machine, such as missing CPU
+    instructions or an older criu. `recorded` describes the machine on which it was taken.
     """
     found = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded)]
     made_by = tuple(int(part) for part in recorded["criu"].split("."))

@@ -1,10 +1,10 @@
 """Finding what a snapshot needs beyond the rights of its job's owner: other uids, capabilities, setuid files.
 
-A restore grants these only with consent (`--trust`).
+A restore grants these only with consent (`--trust`), so a job gets no more rights than the owner that
+`restore --plan` shows.
 
-These checks make the owner that `restore --plan` shows mean something. They are not a sandbox: criu parses
-the images as root, and opens every file that they name (docs/reference/security.md). Root may become any
-user, so a root-owned job needs no consent for other uids.
+The checks are not a sandbox: criu parses the images as root, and opens every file that they name
+(docs/reference/security.md). Root may become any user, so a root-owned job needs no consent for other uids.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ class NotTrustedError(CwError):
 
 
 def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
-    """Return the uid of a job's recorded owner.
+    """Return the uid of a job's owner: that of `user` if the name is known here, else the uid that the
+    snapshot records for the tree's root process.
 
-    :param user: the user that `run` started it as, empty for root; None for a tree from `take --pid`.
+    :param user: the user that `run` started the job as, empty for root; None for a tree from `take --pid`.
     """
     if user is not None:
         with suppress(KeyError, ValueError, TypeError):

@@ -204,7 +204,9 @@ class MetadataProblem:
 
     what: str
     unknown: bool = False
-    """True if the metadata has a field that this version does not know, and a newer one may."""
+    """True if the problem is a metadata field that this release of cw-snapshot does not know. A newer release
+    may have written it.
+    """
 
 
 def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:

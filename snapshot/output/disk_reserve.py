@@ -11,8 +11,8 @@ disk's size divided by :data:`RESERVE_PARTS`.
 """
 RESERVE_PARTS = 4
 LARGE_LOGS = "large-logs"
-"""The name of the folder in the state directory through which each cw-init finds the other large logs of its
-job's owner.
+"""The name of the folder in the state directory where each cw-init registers its job's log once that is
+large. There it finds the other large logs of the same owner, which compete for the disk's free space.
 """
 
 
@@ -21,8 +21,8 @@ def reserve(disk: os.statvfs_result) -> int:
 
 
 def init_options(log: Path, status: Path) -> list[str]:
-    """Return the options that tell cw-init how much disk space the job's log must leave free. Both paths are
-    absolute and free of symbolic links.
+    """Return the options that tell cw-init how much disk space the job's log must leave free. `log` and
+    `status`, the job's log and exit status files, must be absolute paths without symbolic links.
     """
     options = [f"--reserve={reserve(os.statvfs(log.parent))}"]
     if status.match("jobs/*/*/*"):

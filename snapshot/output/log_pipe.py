@@ -1,9 +1,8 @@
-"""Swapping a job's log pipe for the log file in criu's images, and back.
+"""Replacing a job's output pipe with its log file in criu's images at a take, and the reverse at a restore.
 
-A running job writes to a pipe, but its snapshots say that it appends to the log itself.
-
-That is what older versions stored, so one restore serves all snapshots, and plain criu or an older version
-restores ours.
+A running job writes to a pipe that cw-init copies to the log, but its snapshots say that it appends to the
+log file itself. Older releases stored it that way. So one restore path serves all snapshots, and plain criu
+or an older release can restore new ones.
 """
 
 from __future__ import annotations
@@ -26,7 +25,9 @@ _OPTION = b"--stdout="
 
 @dataclass(frozen=True, slots=True)
 class LogPipe:
-    """The pipe that a tree's cw-init reads, and the log that it writes."""
+    """The pipe from which a tree's cw-init reads the job's output, and the log file to which it copies that
+    output.
+    """
 
     init: int
     pipe: str
@@ -36,10 +37,10 @@ class LogPipe:
 
 
 def of_root(pid: int) -> LogPipe | None:
-    """Return the log pipe of the tree with this root; None unless its parent is a cw-init that copies its
-    output (criu_cow_c/init/init_log.h).
+    """Return the output pipe and log file of the tree whose root process is `pid`; None unless that process's
+    parent is a cw-init that copies its output to a log (criu_cow_c/init/init_log.h).
 
-    Any process can be named cw-init, so it must also run as root and outside containers.
+    Any process can name itself cw-init, so the parent must also run as root and outside containers.
     """
     with suppress(procfs.ProcessGoneError, OSError):
         init = procfs.read_stat(pid).ppid
@@ -77,8 +78,9 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
 
 
 def to_pipe(folder: Path, log: Path) -> dict[str, int]:
-    """Before a restore, edit criu's images so that write-only descriptors of the file `log` become the pipe
-    to the new cw-init. Return criu's `inherit_fd` key for it, mapped to 1 (stdout); empty if there are none.
+    """Before a restore, edit criu's images so that the job's write-only descriptors of the file `log` become
+    the pipe to the new cw-init. Return a map for criu's option `inherit_fd`, from the pipe's name in the
+    images to 1 (stdout); empty if the job has no such descriptor.
     """
     names = {str(log), os.path.realpath(log)}
     entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), False

@@ -1,8 +1,8 @@
-"""Reading a log that has reached its size limit, from which cw-init keeps dropping output
+"""Reading a job's log that has reached its size limit, so that cw-init repeatedly cuts older output out of it
 (criu_cow_c/init/init_log.c).
 
-A reader's offset counts the dropped bytes too, so that it stays valid after the next truncation. A position
-is a place in the file as it is now.
+Two words are used here. An *offset* counts all bytes of output, including dropped ones, so a reader's offset
+stays valid after the next cut. A *position* is a place in the file as it is now.
 """
 
 from __future__ import annotations
@@ -13,20 +13,23 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class LogTruncation:
-    """Where output was last dropped from a log."""
+    """The place in a job's log file where cw-init last cut out output to keep the log within its
+    size limit.
+    """
 
     at: int = -1
     """The position in the log file of the line that says output was dropped; -1 if there is none."""
     rest: int = -1
     """The position in the log file at which output continues after the line that says some was dropped."""
     shift: int = 0
-    """What to add to a position in the log file, after the place where output was dropped, to get a reader's
-    offset, which counts the dropped bytes too.
+    """The difference, in bytes, between a place in the job's complete output and the same place in the log
+    file, for places after the part that was cut out of the file.
     """
 
     def position(self, offset: int, size: int) -> int:
-        """Return where a reader continues in a log file of `size` bytes, given its `offset`, which counts
-        dropped bytes too. A reader that has missed output gets the line that says so.
+        """Return the position in a log file of `size` bytes at which a reader continues, given `offset`, its
+        place in the job's complete output. If that place was cut out of the file, return the position of the
+        line that says output was dropped.
         """
         if not 0 <= self.at <= size:  # whole, truncated, or begun again on another node
             return offset if offset <= size else 0

@@ -1,8 +1,9 @@
-"""Restoring one tree whose processes used GPUs: a normal restore, then GPU memory goes back to the GPUs.
+"""Restoring one tree whose processes used GPUs: a normal restore, then the job's GPU memory is copied back to
+the GPUs.
 
-The threads are held from before the SIGCONT until :meth:`GpuTreeRestore.release`, which is called once all
-trees have their memory back: no rank should run if another one can't. The GPUs may be different ones of the
-same model.
+The job's own threads stay blocked until :meth:`GpuTreeRestore.release`, which is called once all trees have
+their GPU memory back: no rank should run if another one can't. The GPUs may be different ones of the same
+model.
 """
 
 from __future__ import annotations
@@ -79,8 +80,8 @@ class GpuDriverTooOldError(RestoreRefusedError):
 
 
 def check_driver_version(*, other_gpus: bool) -> None:
-    """Raise :class:`GpuDriverTooOldError` unless the driver can restore to the same GPUs or, with
-    `other_gpus`, to others.
+    """Raise :class:`GpuDriverTooOldError` unless this machine's NVIDIA driver can restore a job onto the GPUs
+    that it had at the take or, with `other_gpus`, onto different ones.
     """
     needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
     why, fix = CudaBackend.missing_support(needs)
@@ -89,7 +90,8 @@ def check_driver_version(*, other_gpus: bool) -> None:
 
 
 def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict[str, str]:
-    """Return the new GPU's UUID for each old one; empty if the job gets the same GPUs.
+    """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
+    replaces it; empty if the job gets the same GPUs.
 
     :param now: the GPUs that the restored job may open.
     :raises GpusDifferError: they are too few, or lack memory.
@@ -161,9 +163,10 @@ class GpuTreeRestore(TreeRestore):
             raise GpuNotRestoredError(evidence=error.evidence) from error
 
     def release(self) -> None:
-        """Let the job's threads and GPU calls continue.
+        """Let the restored job's threads and GPU calls continue, once all its trees have their memory back on
+        the GPUs.
 
-        :raises GpuNotRestoredError: that failed; some threads may have run.
+        :raises GpuNotRestoredError: the driver could not unblock them all; some threads may have run.
         """
         try:
             self._gpu.unlock(GPU_UNLOCK_LIMIT)

@@ -1,4 +1,4 @@
-"""The files and folders of one tree, through the phases of its restore."""
+"""Checking and recreating the files and folders that a tree needs, in each phase of its restore."""
 
 from __future__ import annotations
 
@@ -69,10 +69,15 @@ class RestoredFiles:
         self.decisions: list[FileDecision] = []
         self.place_decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
-        """Warnings from :meth:`plan`."""
+        """The warnings that :meth:`plan` has found about restoring the files that the job's container had
+        written.
+        """
 
     def plan(self, policy: FilePolicy, redirect_to: Path | None, own_log: str) -> list[FileDecision]:
-        """Decide what to do about every file and folder, or raise `FilesDifferError`. Nothing is changed."""
+        """Decide for each file and folder of the job whether the restore uses it as it is, recreates or
+        repairs it, and return the decisions. Nothing is changed. Raises `FilesDifferError` if one of them
+        prevents the restore.
+        """
         self._redirect_to = redirect_to
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
             self._changes = RestoredChanges(self._metadata, self._root, policy)
@@ -176,7 +181,9 @@ class RestoredFiles:
             missing_paths.resolve_socket_names(images, root)
 
     def check_paths(self, images: Path) -> OpenedFiles:
-        """Check the job's paths just before criu opens them."""
+        """Just before criu opens the job's files as root, check that no path leads to a file that the job's
+        owner may not open. The returned object checks afterwards which files criu has really opened.
+        """
         assert self._remade is not None
         self._remade.write_instructions()
         return OpenedFiles(images, self.records, self._access)
@@ -190,7 +197,9 @@ class RestoredFiles:
         return datagram_peers.reconnect(images, self._collectors, pids, self._root, self._access.who)
 
     def abort(self) -> None:
-        """Clean up after a failure, when criu is gone."""
+        """After a failed restore, remove the temporary files and library copies made for it, and undo our
+        writes to the container's files. Call it when criu has exited.
+        """
         ghosts.remove(self._ghosts, self._root, self._access.who)
         self._old.remove()
         if self._changes:

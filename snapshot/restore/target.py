@@ -73,7 +73,8 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
 
 
 class RestoreTarget:
-    """The host as the target of a restore. A restore calls the methods in the order they are defined.
+    """The place that a tree is restored into. This base class is the host; a subclass is a container. A
+    restore calls the methods in the order they are defined.
 
     :param refusals: why the tree can't be restored here.
     """
@@ -92,12 +93,12 @@ class RestoreTarget:
         self._refusals = refusals
 
     def findings(self) -> list[Finding]:
-        """Return the reasons why the job does not, or may not, fit this target."""
+        """Return the refusals and warnings about restoring the job on this host or into this container."""
         return list(self._refusals)
 
     def network(self) -> AbstractContextManager[None]:
-        """Return a context in which the thread is in the job's network namespace, even if its container has
-        ended.
+        """Return a context manager that puts the calling thread into the network namespace that the restored
+        job gets. It works even after the target container has exited, and does nothing on the host.
         """
         return nullcontext()
 
@@ -108,33 +109,41 @@ class RestoreTarget:
         return privileges.needed_by_plan(metadata, made, owner)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
-        """Return a line for everything in criu's images that needs `--trust`."""
+        """Return a line of evidence for each privilege in criu's images, such as another uid or a capability,
+        that a restore grants only with `--trust`.
+        """
         return privileges.needed_by_images(folder, owner)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
         """Edit criu's images so that the job gets no more rights than this host or container allows. Return a
-        refusal for what the images need and can't get here; the metadata is not trusted for this.
+        refusal for each id or capability that the job needs and can't get here. Those are read from the
+        images, since the snapshot's metadata could understate them.
         """
         return list(self._refusals)
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-        """Edit criu's images so that the job gets the standard streams of its new cw-init. Return which
-        stream (0, 1 or 2) goes to each of criu's `inherit_fd` keys.
+        """Edit criu's images so that the job gets the standard streams of its new cw-init. Return a map for
+        criu's option `inherit_fd`: from the name of each replaced pipe or file in the images to the stream
+        (0, 1 or 2) that replaces it.
         """
         return skeleton.pipes_to_log(folder, stdio)
 
     def start_restorer(
         self, criu: Criu, folder: Path, **options: Any
     ) -> tuple[LaunchedTree, CriuSession, int]:
-        """Start cw-init and criu in this target; see :func:`launch.start_restorer`."""
+        """Start the tree's new cw-init and the criu that will restore it, on this host or in this container.
+        Arguments and result are those of :func:`launch.start_restorer`.
+        """
         return launch.start_restorer(criu, folder, **options)
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
-        """After the restore request, drive criu to the point where it creates the first task."""
+        """Do what this target needs after criu has got the restore request and before it creates the first
+        process. A container moves criu into its cgroups; the host needs nothing.
+        """
 
     def after_rebuild(self, init: int, root: int) -> None:
-        """Finish setting up the job's surroundings once criu has rebuilt the tree and opened all its files
-        (`post-restore`). The host needs nothing.
+        """Do what this target needs once criu has rebuilt the tree and opened all its files (`post-restore`).
+        A container allows symbolic links again; the host needs nothing.
         """
 
 
@@ -144,7 +153,7 @@ class ContainerTarget(RestoreTarget):
 
     Every method raises :class:`PlaceholderUnusableError` if the placeholder has exited.
 
-    :param then: what the snapshot's metadata records about the job's old container.
+    :param recorded: what the snapshot's metadata records about the job's old container.
     :param held: the paths that the job has open, mapped or bound.
     """
 
@@ -169,8 +178,9 @@ class ContainerTarget(RestoreTarget):
 
     @contextmanager
     def _step(self, what: str) -> Iterator[None]:
-        """Run one step of a restore into a container, then check that the process which waits there has not
-        exited and lost its pid to another. `what` names the step in errors.
+        """Wrap one step of a restore into a container. Afterwards, check that the container's waiting
+        process, which the step has addressed by pid, is still alive and its pid has not been reused. `what`
+        names the step in errors.
         """
         pid = self._into.pid
         try:
@@ -280,10 +290,10 @@ class ContainerTarget(RestoreTarget):
         return started
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
-        """Check that criu has entered the container, and move it and cw-init into the container's cgroups.
+        """Check that criu has entered the container, and move criu and cw-init into the container's cgroups.
 
-        The cgroups come last: their device rules would falsify criu's probes of the kernel, which it caches
-        for the whole node.
+        They join the cgroups only now, after criu has probed the kernel's features. The cgroups' device rules
+        would make probes fail, and criu caches the results for the whole node.
         """
         session.run_until("pre-restore", limit)
         with self._step("joining its cgroups"):
@@ -323,8 +333,9 @@ def _copy_descriptor(process: int, fd: int) -> int:
 
 
 def _is_tether(fd: int) -> bool:
-    """Return whether `fd` is one end of an unnamed SOCK_SEQPACKET pair. With a name, root's messages could
-    reach a server that the container chose.
+    """Return whether `fd`, which a container offers as its connection to the restored job's cw-init, is one
+    end of an unnamed SOCK_SEQPACKET pair. Through a named socket, the messages that cw-init sends as root
+    could reach a server of the container's choice.
     """
     try:
         end = socket.socket(fileno=fd)

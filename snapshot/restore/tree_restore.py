@@ -1,13 +1,13 @@
-"""Restoring one tree: from images in memory to running tasks.
+"""Restoring one tree: from criu's images to running processes. The phases are:
 
     plan      refuse with reasons before anything is made
     start     optional: criu starts early, and pages can be loaded into it (docs/internals/remapping.md)
-    prepare   images into a folder, files of the job repaired
-    skeleton  criu rebuilds the tree below a fresh cw-init and waits in post-restore; no connection sends
-    unlock    connections may send: the other ends exist
-    sinks     where the pages go, while criu holds every task; or `fill`, for pages loaded early
-    go        criu detaches, the tasks come back stopped, SIGCONT
-    release   only if GPUs were used: calls to them and threads resume
+    prepare   the job's files are created or repaired, and criu's images are adapted to them
+    skeleton  criu rebuilds the tree below a new cw-init and waits in post-restore; TCP packets are dropped
+    unlock    TCP packets pass again, once the connections' other ends exist
+    sinks     pages are written into the stopped processes; `fill` does so for pages loaded early
+    go        criu detaches and leaves the processes stopped; we send SIGCONT
+    release   only if GPUs were used: the job's threads and GPU calls resume
 
 Pages are written while criu holds the tasks at post-restore, and never later: once criu detaches, a pending
 SIGCHLD pushes a frame on the stack, our write of the stack overwrites it, and the process jumps into garbage
@@ -78,20 +78,21 @@ class TreeRestore:
 
     :param metadata: what :func:`cw_snapshot.snapshot.metadata.describe.metadata` wrote at the take.
     :param name: this restore's name, unique on the node; names its work folder.
-    :param log: replaces stdout and stderr that were pipes to the outside.
+    :param log: the file that gets the job's stdout and stderr if they were pipes to a process outside it.
     :param status: file that cw-init writes when the job has ended.
-    :param addresses: maps the earlier allocation's addresses to new ones.
+    :param addresses: maps the IP addresses that the job's nodes had at the take to the new ones.
     :param until: the job is killed when the process with this pid exits.
     :param user: the user that `run` started the job as; see :func:`privileges.owner_of`.
     :param number: the tree's index in its job.
     :param trust: grant whatever uids, capabilities and modes the snapshot asks for.
     :param into: the new container, for a tree that ran in one.
     :param builds: where agents register the folders of our libraries that they share with containers.
-    :param caller: the process whose CPUs the job gets, if not ours.
-    :param inherited: the limits and priorities for what the snapshot does not record; None for our own.
-    :param table: the nftables table that locks the sockets, if it must outlive criu.
+    :param caller: the pid of the process whose CPU affinity the job gets, if not this process's.
+    :param inherited: the resource limits and priorities that the job gets where the snapshot records none;
+        None for this process's.
+    :param table: the name of the nftables table that drops the job's TCP packets, if it must outlive criu.
 
-    `name`, `log`, `status` and `limits` may be left out for a plan only.
+    `name`, `log`, `status` and `limits` may be left out if only :meth:`plan` is called.
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class TreeRestore:
         self._load_metadata(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
-        """Maps the pids in the images to pids in our namespace."""
+        """Maps each restored process's pid in criu's images to its pid in this process's pid namespace."""
         self._addresses = addresses or AddressMap({})
         self._criu = criu
         self._name = name
@@ -150,7 +151,9 @@ class TreeRestore:
         self.launched: LaunchedTree | None = None
         self.notes: list[str] = []
         self.uses_log = False
-        """Whether `log` receives output that used to go to a pipe outside the tree."""
+        """Whether the restored job's stdout or stderr, which was a pipe to a process outside the tree, now
+        goes to the job's log file.
+        """
 
     def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
         self._metadata = metadata
@@ -166,7 +169,9 @@ class TreeRestore:
 
     @property
     def log(self) -> Path | None:
-        """criu's log, until :meth:`end`."""
+        """The path of criu's log file for this restore; None while the restore has no temporary folder, as
+        after :meth:`end`.
+        """
         return self.images / "restore.log" if self._work is not None else None
 
     @property
@@ -230,10 +235,11 @@ class TreeRestore:
 
     @contextmanager
     def family_sinks(self, streams: Mapping[str, int]) -> Iterator[dict[str, StagedFamily]]:
-        """Start criu, and yield a writer for each group of processes that share pages after a fork. It loads
-        those pages into criu, so that the restored processes inherit them and share them again.
+        """Start criu, and yield a writer for each group of processes that share pages after a fork. The
+        writer loads those pages into criu, so that the restored processes inherit them and share them again.
 
-        Call it after :meth:`prepare`, with the streams that :meth:`image_sinks` was not given.
+        Call it after :meth:`prepare`. `streams` maps the name under which the snapshot stores each group's
+        pages to their size.
         """
         made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
         if self._target.stages and not mappings.why_unavailable(self._criu):
@@ -293,7 +299,9 @@ class TreeRestore:
         rewrite(self.images, self._addresses)
 
     def skeleton(self) -> None:
-        """Let criu rebuild the tree and hold it at post-restore."""
+        """Let criu rebuild the tree's processes from the skeleton. criu then waits at its `post-restore`
+        callback and keeps them stopped, so that we can write their pages.
+        """
         opened = self._files.check_paths(self.images)
         pipes = self._target.adapt_images(self.images, self._metadata["stdio"])
         self.uses_log = self._target.logs and any(pipes.values())
@@ -367,15 +375,16 @@ class TreeRestore:
         return {f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
-        """Write into the rebuilt processes those pages that were fetched early, but that they could not
-        inherit from criu. Call it after :meth:`skeleton`; see :meth:`PageStaging.fill`.
+        """Write into the rebuilt processes those pages that we had loaded before the restore, but that the
+        processes could not inherit from criu's memory. Call it after :meth:`skeleton`; see
+        :meth:`PageStaging.fill`.
         """
         if self._staging:
             self._staging.fill(runs)
 
     def detach(self) -> tree.Tree:
-        """Let criu finish and exit. The tasks stay stopped, and a migration's nftables table goes on dropping
-        their packets.
+        """Let criu finish and exit, and return the restored tree, whose processes stay stopped. In a
+        migration, their TCP packets are still dropped until :meth:`unlock`.
         """
         assert self._session is not None and self.launched is not None
         self._close_sinks()
@@ -392,23 +401,26 @@ class TreeRestore:
         return restored
 
     def dismiss_guard(self) -> None:
-        """Dismiss the guard after :meth:`detach`, so that the tree and its network lock survive our death.
-        Raises `GuardTookOverError` if that is too late.
+        """Tell the guard, after :meth:`detach`, to leave the restored tree and the nftables table that drops
+        its packets in place even if this process dies. Raises `GuardTookOverError` if the guard has already
+        begun to remove them.
         """
         assert self._guard is not None
         self._guard.record_resumed()
         self._guard.raise_if_took_over()
 
     def go(self) -> int:
-        """Let the job run. Returns the pid of its root as we see it."""
+        """Let the restored job run. Return the pid of the tree's root process, in this process's pid
+        namespace.
+        """
         restored = self.detach()
         self._resume(restored)
         self._went = True
         return restored.root.pid
 
     def release(self) -> None:
-        """Resume what had to wait until all trees of the job were restored. Only a tree with GPUs has any
-        such thing, so this does nothing.
+        """Do nothing. The subclass for GPU jobs unblocks the job's threads and GPU calls here, once all trees
+        of the job are restored.
         """
 
     def _resume(self, restored: tree.Tree) -> None:

@@ -1,4 +1,5 @@
-"""Hardening a restore that an ordinary user asks for, and can therefore time and repeat at will.
+"""Extra precautions for a restore that an ordinary user requests. Such a user can choose its moment and
+repeat it, and so could win a race by swapping a file for a symbolic link.
 
 criu runs as root and opens the job's files by name, so here it may follow no symbolic link. A snapshot that
 needs a privilege is refused.
@@ -49,9 +50,10 @@ class RestoreNeedsRootError(CwError):
 def restore_class_for(
     uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
 ) -> type[TreeRestore]:
-    """Return the class that restores a tree on behalf of the user `uid`, which is None for root.
+    """Return the class that restores a tree on behalf of the user `uid`: one with extra checks for an
+    ordinary user, or the usual one if `uid` is None, which means root.
 
-    :param groups: the groups of the user's command.
+    :param groups: the gids of the process with which the user requested the restore.
     """
     usual = restore_class(metadata)
     return (
@@ -126,8 +128,9 @@ def _descriptor_problems(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def _symlinks_banned(pid: int) -> Iterator[None]:
-    """Disable symbolic links in a process's mount namespace, except in /proc, where criu needs them. After an
-    error they stay disabled.
+    """Disable symbolic links in a process's mount namespace during the `with` block, so that a user can't
+    redirect the files that criu opens as root. /proc keeps them, since criu needs them there. After an error
+    they stay disabled.
     """
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
     always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]

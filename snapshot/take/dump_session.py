@@ -98,7 +98,9 @@ class DumpSession:
 
     @property
     def sockets(self) -> tuple[int, int]:
-        """Our descriptors of the sockets on which criu waits for us."""
+        """Our descriptors of the two sockets on which criu waits for our answers: the one to our criu plugin,
+        and criu's RPC socket.
+        """
         return self._hold.fileno(), self._session.fileno()
 
     @property
@@ -111,12 +113,14 @@ class DumpSession:
         self._session.run_until("pre-dump", limit)
 
     def freeze(self, limit: timedelta) -> None:
-        """Let criu seize every task. It dumps nothing yet."""
+        """Let criu attach to every thread of the tree with ptrace. It dumps nothing yet."""
         self._session.answer(True)
         self._session.run_until("query-ext-files", limit)
 
     def dump(self, limit: timedelta) -> None:
-        """Let criu write the skeleton. It then waits in post-dump and still holds the tasks."""
+        """Let criu write the skeleton. criu then waits at its `post-dump` callback, and keeps the job's
+        threads stopped.
+        """
         self._session.answer(True)
         self._session.run_until("post-dump", limit)
 
@@ -171,10 +175,10 @@ class DumpSession:
         return False
 
     def abort(self, limit: timedelta, refuse: Callable[[], None]) -> None:
-        """Make criu undo its dump and exit.
+        """Make criu undo its changes to the job's processes and exit.
 
         :param limit: criu is killed after this time, which may harm the job.
-        :param refuse: raises if the guard has taken over the abort.
+        :param refuse: called before we kill criu; it raises if the guard is already cleaning up in our place.
         :raises CriuDiedError: criu died or had to be killed.
         """
         with suppress(OSError):

@@ -38,7 +38,9 @@ class GpuHeldError(CwError):
 
 
 def cuda_processes(tree: Tree) -> list[int]:
-    """Return the processes with an active CUDA driver, even if they have no GPU open right now."""
+    """Return the pids of the tree's processes that have initialized CUDA, recognized by the driver's thread.
+    They count even if they have no GPU open right now.
+    """
     found = []
     for member in tree.living:
         with suppress(procfs.ProcessGoneError):
@@ -49,12 +51,12 @@ def cuda_processes(tree: Tree) -> list[int]:
 
 
 def restore_gpu_state(tree: Tree) -> list[int]:
-    """Resume a tree's CUDA processes with their GPU memory, at whatever step an interrupted take has left
-    them. Returns their pids.
+    """Copy the GPU memory of a tree's CUDA processes back to the GPUs and resume the processes, wherever an
+    interrupted take has left off. Return their pids.
 
-    :raises TreeBusyError, GpuHeldError: somebody else is already doing so.
-    :raises GpuMemoryGoneError: others use their GPU memory.
-    :raises GpuLostError: one could not be restored.
+    :raises TreeBusyError, GpuHeldError: another take, our helper cw-gpu or a debugger controls the processes.
+    :raises GpuMemoryGoneError: other programs now use the GPU memory that they need.
+    :raises GpuLostError: a process could not get its GPU state back.
     """
     with registration_lock():
         check_no_overlap(tree)

@@ -1,14 +1,14 @@
 """Taking one tree whose processes use GPUs.
 
-GPU memory moves to host memory before the usual take, and back after it:
+The driver moves GPU memory to host memory before the usual take, and back after it. That extends three
+phases:
 
-    open      claim the tree -> lock ALL -> checkpoint ALL -> what any take does; now the tree has no GPU
-    stop      SIGSTOP; cw-gpu releases the threads that it held, and they stop
-    go        hold the threads again -> SIGCONT -> restore ALL -> unlock ALL
+    open      first block the GPU calls of all processes, then move their GPU memory to the host
+    stop      after SIGSTOP, cw-gpu (our helper that calls the driver) detaches from the job's threads
+    go        cw-gpu holds the threads again -> SIGCONT -> copy the memory back -> unblock GPU calls
 
-Everything between is the take of a tree without GPUs, and such trees never come here.
-`prepare`, `lock` and `hold` are called before `open`, and `restore` and `release` instead of `go`, each once
-all nodes have finished the previous step.
+Everything between is as for a tree without GPUs. The methods `prepare`, `lock` and `hold` are called before
+`open`, and `restore` and `release` instead of `go`, each once all nodes have finished the previous step.
 """
 
 from __future__ import annotations
@@ -77,12 +77,12 @@ class GpuTreeTake(TreeTake):
     """
 
     _gpu: GpuBackend = NoGpu()
-    """The backend through which the GPU driver controls the job's GPU processes, until their GPU state is
-    back.
+    """The object through which we ask the GPU driver to save and bring back the job's GPU state. It is a
+    no-op `NoGpu` before the take needs the driver, and again once the state is back.
     """
     _lost: CwError | None = None
-    """The error that says the GPU state is lost. It is raised at the end, because the snapshot may still
-    become durable.
+    """The error that says why the job's GPU memory could not be copied back after the pause, if so. It is
+    raised only at the end of the take, so that the snapshot can still become durable.
     """
     _ended = False
     _restored = False
@@ -95,7 +95,9 @@ class GpuTreeTake(TreeTake):
     """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
-    """The GPU memory that the processes have freed and need back, in bytes by GPU UUID."""
+    """For each GPU's UUID, the bytes that the job freed there when its GPU memory moved to the host. As much
+    must be free to copy it back.
+    """
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         with registration_lock():
@@ -117,9 +119,10 @@ class GpuTreeTake(TreeTake):
         return sorted(found, key=lambda finding: -finding.severity)
 
     def prepare(self) -> None:
-        """Find the processes that use GPUs; they keep running.
+        """Find the tree's processes that use GPUs, and check that the driver can save their GPU state. They
+        keep running.
 
-        :raises TreeBusyError: another take may hold them.
+        :raises TreeBusyError: another take is working on them.
         """
         _, guard = self.claim()
         self._tuning.read_before_pause(self.tree)  # `open` comes after the GPUs' pause has begun
@@ -148,7 +151,9 @@ class GpuTreeTake(TreeTake):
         self._copy = self._copy_limit()
 
     def _measure(self, pids: Sequence[int]) -> None:
-        """Read the job's GPU memory use. The pause has begun, so reuse what preflight has found out."""
+        """Record how much memory the job uses on each of its GPUs. The pause has begun, so to save time the
+        list of the job's GPUs is taken from preflight.
+        """
         self._node_gpus = self._gpu.inventory()
         own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
         running = gpu_inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
@@ -268,7 +273,9 @@ class GpuTreeTake(TreeTake):
         return found
 
     def end(self) -> None:
-        """Clean up, then raise :class:`GpuLostError` if the job's GPU state could not be restored."""
+        """Remove the take's shadows and temporary files, then raise :class:`GpuLostError` if the job's GPU
+        memory could not be copied back after the pause.
+        """
         self._resume_gpus()  # first: until then no other take may begin
         super().end()
         self._ended = True

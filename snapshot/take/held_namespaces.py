@@ -40,14 +40,16 @@ class NamespaceChangedError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class HeldNamespaces:
-    """The checked namespaces of a tree, held open. Keep this object until criu has exited."""
+    """Open descriptors of a tree's namespaces, which we have checked to be safe for criu to enter as root.
+    criu enters them through these descriptors, so keep this object until criu has exited.
+    """
 
     root: int
     namespaces: tuple[Namespace, ...]
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
-        """Return the command line that starts `criu swrk` in the namespaces. The caller appends the socket's
-        descriptor.
+        """Return the command line that starts criu as an RPC server (`criu swrk`) in the tree's namespaces.
+        The caller appends the descriptor number of the RPC socket.
         """
         options = [f"{_NSENTER[n.kind]}={n.path}" for n in self.namespaces if not n.is_ours]
         entering = [tool("nsenter", _PATH), *options, "--"] if options else []
@@ -58,19 +60,23 @@ class HeldNamespaces:
         return {"PATH": _PATH, "XDG_RUNTIME_DIR": str(runtime_dir)}
 
     def complete_options(self, options: Any) -> None:
-        """Add to criu's dump options what these namespaces need."""
+        """Add to criu's dump options those that a tree in a container needs. A tree on the host needs none,
+        so this base method does nothing.
+        """
 
     def metadata(self, folder: Path) -> dict[str, Any]:
         """Return what the tree's metadata says about its container, if any. `folder` has criu's images."""
         return {}
 
     def check_unchanged(self) -> None:
-        """Check that the root is still in the checked namespaces. Call it when criu has frozen the tree.
+        """Check that the tree's root process is still in the namespaces that we found safe. Call it when criu
+        has frozen the tree.
 
-        Next, criu enters any namespace of the root that is not its own, and runs tar and ip there. It refuses
-        a user namespace below the root itself (criu/namespaces.c).
+        Otherwise criu would next enter an unchecked namespace of that process, and run tar and ip there as
+        root. Other processes need no check for a user namespace: criu itself refuses one below the root
+        process (criu/namespaces.c).
 
-        :raises NamespaceChangedError: the root has left one of them.
+        :raises NamespaceChangedError: the root process has left one of them.
         """
         if left := [n.kind for n in self.namespaces if not n.contains(self.root)]:
             raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
@@ -78,7 +84,9 @@ class HeldNamespaces:
 
 @dataclass(frozen=True, slots=True)
 class HeldContainerNamespaces(HeldNamespaces):
-    """The namespaces of a container's tree. criu joins them, but keeps our mounts and user namespace."""
+    """The namespaces of a tree in a container, held open for a dump. criu joins the pid, network, UTS, IPC
+    and cgroup namespaces, but keeps this process's mounts and user namespace.
+    """
 
     ns_root: int
     container: Container
@@ -111,12 +119,16 @@ class HeldContainerNamespaces(HeldNamespaces):
 
 
 def container_of(root: int) -> Container | None:
-    """Return the container of a tree. None also if /proc doesn't show its root folder: preflight says why."""
+    """Return the container that the process `root` runs in, or None. It is None too if we can't access
+    /proc/PID/root; preflight reports that problem.
+    """
     return lookup.of_pid(root) if os.access(procfs.PROC / str(root) / "root", os.F_OK) else None
 
 
 def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
-    """Open and check the namespaces of a tree, whether it runs in a container or on the host."""
+    """Open a tree's namespaces, in a container or on the host, and check that criu can safely enter them as
+    root.
+    """
     root = tree.root
     if container is None:
         return hold_host_namespaces(root.pid)
@@ -133,11 +145,12 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
 
 
 def hold_host_namespaces(root: int) -> HeldNamespaces:
-    """Open and check the namespaces of a tree that runs in no container. `root` is its root's pid.
+    """Open the namespaces of a tree that runs in no container, and check that criu can safely enter them as
+    root. `root` is the pid of the tree's root process.
 
-    :raises PreflightRefusedError: its namespaces belong to somebody else. This holds regardless of
-        preflight's results or options.
-    :raises ProcessGoneError: it has exited.
+    :raises PreflightRefusedError: the tree has another user namespace, or mounts that we don't trust. No
+        option overrides this.
+    :raises ProcessGoneError: the root process has exited.
     """
     try:
         pids, network, mounts = Namespace(root, "pid"), Namespace(root, "net"), MountNamespace(root)

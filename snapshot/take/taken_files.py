@@ -1,4 +1,6 @@
-"""The files and folders of one tree, through the phases of its take."""
+"""Recording and copying the files and folders that a tree uses, before, during and after the pause of its
+take.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +37,13 @@ from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 
 class TakenFiles:
-    """Captures a tree's files and folders during a take. Call the methods in the order they are defined.
+    """Records the files and folders that a tree uses during a take, and copies those that go into the
+    snapshot. Call the methods in the order they are defined.
 
     :param root: our path to the job's file system root.
     :param goes_on: the job keeps running after the take.
     :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot. None
-        for a migration, which does not have to show later that they are unchanged.
+        for a migration: its job does not run on here, so we need not detect later writes to those files.
     """
 
     def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
@@ -55,20 +58,22 @@ class TakenFiles:
         self._copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         self._held: list[file_records.FileRecord] = []
-        """The job's open or mapped files that are stored anyway, among the files that its container has
-        written. So nothing else is recorded to check their content.
+        """The records of those open or mapped files of the job that its container has written. The snapshot
+        stores such files whole, so these records need no hash by which a restore would check their content.
         """
         self._locked: list[str] = []
         self._opens: dict[str, int] = {}
         self.is_own_folder: dict[str, bool] = {}
-        """For each temporary folder examined so far, whether it is the job's own; see
-        :class:`TemporaryFolderSearch`.
+        """For the path of each temporary folder examined so far, whether the folder belongs to this job and
+        not to other programs. It is the cache of :class:`TemporaryFolderSearch`.
         """
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
 
     def preflight(self) -> list[Finding]:
-        """Return the findings about the files that a container has written."""
+        """Return the warnings and refusals about storing the files that the job's container has written; none
+        for a job on the host.
+        """
         return self._changes.preflight() if self._changes else []
 
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
@@ -138,8 +143,8 @@ class TakenFiles:
     def copy_libraries(
         self, images: Path, members: Iterable[TreeProcess], budget: int
     ) -> dict[str, LibrarySource]:
-        """Return the job's mapped shared libraries that go into the snapshot, by the name under which each is
-        stored. Read them before :meth:`complete`.
+        """Return a reader for each mapped shared library of the job that goes into the snapshot, keyed by the
+        name under which it is stored. The caller must read them before it calls :meth:`complete`.
         """
         if isinstance(self._root, ContainerRoot):
             return {}
@@ -164,10 +169,10 @@ class TakenFiles:
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
     ) -> dict[str, FileContents]:
-        """Return the file contents to send in a migration's pause, given the `earlier` records of its
-        pre-copy.
+        """In a migration's pause, return the contents of the job's files that must be sent to the target,
+        keyed by the name under which each is sent. `earlier` has the file records from the pre-copy.
 
-        It replaces :meth:`capture` and :meth:`complete`.
+        A migration calls this instead of :meth:`capture` and :meth:`complete`.
         """
         self._add_log(images, job)
         self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
@@ -176,7 +181,9 @@ class TakenFiles:
         return self._evidence.carried
 
     def metadata(self) -> dict[str, Any]:
-        """Return what the files add to the tree's metadata."""
+        """Return the fields of the tree's metadata that describe the stored copies of libraries and, for a
+        container, the files that it has written.
+        """
         if self._changes:
             return self._changes.metadata(r.path for r in self._held) | self._libraries
         return self._copies.metadata()

@@ -137,7 +137,9 @@ class TreeTake:
         GPU driver, resumes them.
         """
         self._shrinking: frozenset[int] = frozenset()
-        """Pids whose shadows free their pages as they are read."""
+        """The pids of the processes whose shadows free each page as soon as we have read it, to save memory.
+        These are the GPU processes, whose shadows hold a copy of the GPU memory.
+        """
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
@@ -145,7 +147,9 @@ class TreeTake:
         reason.
         """
         self.gpu_bytes = 0
-        """Bytes in use on the machine's GPUs, if :meth:`preflight` has found that the job uses any."""
+        """The bytes of GPU memory that the job uses, as :meth:`preflight` found them; 0 for a job without
+        GPUs.
+        """
         self.large_file_bytes = 0
         """Bytes of files on a disk that :meth:`preflight` expects to be copied during the pause."""
         self.notes: list[Finding] = []
@@ -158,15 +162,16 @@ class TreeTake:
 
     @property
     def log(self) -> Path | None:
-        """criu's log, between :meth:`open` and :meth:`end`."""
+        """The path of criu's log file for this dump; None before :meth:`open` and after :meth:`end`."""
         return self._images / "dump.log" if self._work is not None else None
 
     # -- before the pause ---------------------------------------------------------------
 
     def preflight(self, job: TreeSize) -> list[Finding]:
-        """Inspect the job and return the findings about it. Nothing is changed.
+        """Check whether the running tree can be taken, and return the warnings and refusals. Nothing is
+        changed.
 
-        :param job: the job's size, as used for predictions.
+        :param job: the tree's measured size: its memory, processes, descriptors and so on.
         """
         with suppress(CwError, PermissionError):  # the findings say why
             self._namespaces = hold_namespaces(self.tree, self.container)
@@ -182,7 +187,9 @@ class TreeTake:
         return found + self._files.preflight()
 
     def claim(self) -> tuple[WorkFolder, Guard]:
-        """Keep other takes away from this tree. Call it before touching the tree."""
+        """Register this take on the node, so that other takes of the same processes are refused, and return
+        its temporary folder and its guard. Call it before touching the tree.
+        """
         if self._work is None or self._guard is None:
             self._work, self._guard = claim_tree(self.tree, self._name, self._limits.give_up, self._guard_log)
         return self._work, self._guard
@@ -298,7 +305,9 @@ class TreeTake:
             raise ShadowMakerFailedError(evidence=dirty)
 
     def _copy_without_shadow(self, journal: ShadowJournal) -> None:
-        """Copy the pages of every process that has no shadow, while criu holds it."""
+        """Copy the pages of every process whose shadow could not be made, while criu still keeps the process
+        stopped.
+        """
         failed = [entry for entry in journal.entries() if entry.state is ShadowState.FAILED]
         headroom.require_room_for_copies(
             m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed}
@@ -308,11 +317,11 @@ class TreeTake:
             self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
 
     def page_streams(self) -> list[TakeStream]:
-        """Return each process's memory as a stream to store while the job is still stopped; :meth:`streams`
-        then leaves these out.
+        """Return a reader of each process's memory, so that it can be stored while the job is still stopped.
+        :meth:`streams` then returns only criu's images and the job's files.
 
-        The shadows free each page once it is read. This is for jobs whose shadows might exceed a memory
-        limit.
+        This is for jobs whose shadows might exceed a memory limit once the job runs and writes to its pages.
+        The shadows free each page once it is read.
         """
         everybody = [member.pid for member in self.tree.living]
         return self._keep_shadows().streams(self._memory, self._images, everybody, stopped=True)
@@ -324,14 +333,16 @@ class TreeTake:
         return self._pages
 
     def held_bytes(self) -> int | None:
-        """Return the most memory that the shadows can still cost; None when all are gone. Call it after
-        :meth:`page_streams`.
+        """Return the most extra memory, in bytes, that the shadows' remaining pages could take up if the job
+        resumed now; None when all shadows are gone. Call it after :meth:`page_streams`.
         """
         return self._pages.held_bytes() if self._pages else None
 
     @property
     def plugin_stats(self) -> PluginStats:
-        """The counters of our plugin inside criu; valid until :meth:`end`."""
+        """The statistics that our criu plugin, which makes the shadows, has recorded during this dump; valid
+        until :meth:`end`.
+        """
         assert self._journal is not None
         return self._journal.stats
 
@@ -374,12 +385,14 @@ class TreeTake:
 
     @property
     def extra_memory_bytes(self) -> int:
-        """The bytes of memory that the shadows were using when they were killed."""
+        """The bytes of memory that the shadows were using in addition to the job's, measured when the take
+        had finished with them and killed them.
+        """
         return self._pages.extra_memory_bytes if self._pages else 0
 
     def metadata(self) -> dict[str, Any]:
-        """Build the tree's metadata for its manifest, including the hashes of files that could wait until
-        after the pause.
+        """Build and return the tree's metadata for its manifest. This also hashes those of the job's files
+        that did not have to be read during the pause.
         """
         assert self._root_facts is not None and self._pages is not None and self._namespaces is not None
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
@@ -417,7 +430,8 @@ class TreeTake:
             self._guard = None
 
     def abort(self) -> None:
-        """Abort before or after `go`. The job keeps running, and nothing of the take remains.
+        """Abandon the take, during or after the pause. The job is left running, and the take's shadows and
+        temporary files are removed.
 
         :raises GuardTookOverError: the guard resumed the job while this command was stopped or hung.
         """
@@ -468,9 +482,10 @@ def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySou
 
 
 def _stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
-    """Return (pid, tid) of each dumped thread whose process we stopped ourselves.
+    """Return (pid, tid) of each thread in criu's images, except in processes that were already stopped before
+    the take.
 
-    :raises TreeChangedError: the dumped tree is another one.
+    :raises TreeChangedError: criu has dumped other processes than those that we stopped.
     """
     tasks = images.tasks(folder)
     dumped, stopped = {t.ns_pid for t in tasks}, {m.ns_pid for m in tree.members}
