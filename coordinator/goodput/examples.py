@@ -22,8 +22,9 @@ class GoodputInput:
 
 @dataclass(frozen=True, slots=True)
 class PublishedResult:
-    """A figure that others have published for one way to handle failures (`strategy`, such as checkpoints),
-    and which of our estimates (`model`, `field`) to compare it with.
+    """A figure that others have published for one way to handle failures (`strategy`, such as checkpoints).
+    It is shown beside our simulated or our linear estimate (`model`) of the same quantity (`field`): the
+    job's wall time, or the fraction of GPU time lost.
     """
 
     strategy: str

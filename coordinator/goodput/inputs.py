@@ -1,4 +1,6 @@
-"""Reading and printing the YAML file with the inputs of the goodput models."""
+"""Reads and prints the YAML input file of `cw-snapshot goodput`, the simulator of GPU time lost to
+failures.
+"""
 
 from __future__ import annotations
 
@@ -123,8 +125,8 @@ class GoodputInputs:
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
 
     def without_unit(self) -> list[str]:
-        """Return the names of durations given without a unit. They count as seconds, but the user may mean
-        otherwise.
+        """Return the names of the simulator's inputs that are durations and were given without a unit. They
+        are read as seconds, which the user may not have meant.
         """
         plain = {name: given.value.partition("@")[0] for name, given in self.values.items()}
         return [name for name, text in plain.items() if _is_plain_time(name, text)]

@@ -1,4 +1,5 @@
-"""A seeded simulation and a linear model of the time that a job loses. Pure; all times are in seconds.
+"""Estimates the GPU time that a job loses to failures and to saving its state, both by a random simulation
+with a fixed seed and by a linear formula. Pure; all times are in seconds.
 
 docs/guides/goodput.md states what both assume.
 """
@@ -16,8 +17,9 @@ from typing import Literal
 from cw_snapshot.coordinator.policy.schedule.interval import choose_interval, lost_fractions
 
 MAX_FAILURES = 5000
-"""The most failures that a simulated job may expect: its run time divided by the mean time between failures.
-With the limits on repetitions and slowdown, this keeps a simulation within a million failures.
+"""The most failures that the simulator's inputs may imply for one run of the job: its run time divided by the
+mean time between failures. It bounds the computing time: a whole simulation then has at most a million
+failures.
 """
 _SLOWEST = 10
 _FEWEST_RUNS = 20
@@ -115,8 +117,9 @@ def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
 
 
 def best_strategies(results: list[StrategyResult]) -> list[str]:
-    """Return the name of the way to handle failures that lost the least GPU time in the simulation, then of
-    those within the margin of error of it.
+    """Return the names of the best ways to handle failures (checkpoints, snapshots, migration or a mix):
+    first the one that lost the least GPU time in the simulation, then any that tie with it within the margin
+    of error.
     """
     ranked = sorted(((r.simulated, r.strategy) for r in results if r.simulated), key=lambda e: e[0].loss)
     if not ranked:
@@ -197,9 +200,10 @@ def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
 def _run(
     fleet: Fleet, s: _Strategy, random: Random, budget: float, lost: dict[str, float]
 ) -> tuple[float, int]:
-    """Simulate the job once. Return its wall time (infinite beyond `budget`) and its number of failures.
+    """Simulate one run of the job with random failures. Return its wall time in seconds (infinite if it
+    exceeds `budget`) and its number of failures.
 
-    The lost seconds are added to `lost`.
+    The seconds that it loses are added to `lost`, by cause.
     """
     pauses = (math.ceil(fleet.work / s.interval) - 1) * s.pause
     lost["pauses"] += pauses

@@ -31,12 +31,14 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 
 
 def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[RetentionCandidate]:
-    """Return the snapshots of a job as candidates for retention.
+    """Return a job's snapshots, in the form in which the retention rules decide whether to keep them.
 
-    One with a damaged commit is left out: its time is unknown, and someone should inspect it.
+    A snapshot with a damaged commit is left out, and so is never deleted: its time is unknown, and a person
+    should inspect it.
 
-    :param owner: only this owner's snapshots; empty for those of all who have used the id.
-    :raises UnsupportedFormatError: a newer version has made one, which may be the newest.
+    :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
+    :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
+        newest, so the others can't be judged without it.
     """
 
     def damaged(error: IntegrityError) -> None:

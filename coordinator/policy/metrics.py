@@ -1,7 +1,9 @@
-"""Prometheus metrics, served on an endpoint or written to a text file for the node exporter.
+"""The policy runner's Prometheus metrics, served on an endpoint or written to a text file for the node
+exporter.
 
-The alert that matters is on `cw_snapshot_safe_timestamp_seconds`: how much of its work would a job lose now?
-It is a timestamp rather than an age, so it goes stale even when the runner is dead.
+The metric to alert on is `cw_snapshot_safe_timestamp_seconds`: the time up to which a job's work would
+survive a failure. It is a timestamp rather than an age, so the alert fires even if the runner has died and no
+longer updates it.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
 
 _JOB = ("job_id", "policy")
-"""The labels that identify a job. `job` is not used, because Prometheus sets that label itself."""
+"""The names of the Prometheus labels that identify one of our jobs. `job` is not used, because Prometheus
+sets that label itself.
+"""
 
 _GAUGES = {
     "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
@@ -44,8 +48,8 @@ _HEALING_HELP = {
 }
 
 _PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
-"""Failure codes that are exported as 0 from the start: Prometheus sees no increase in a counter that starts
-at 1.
+"""The error codes whose failure counters are exported as 0 before any failure has happened. Prometheus sees
+no increase in a counter that first appears as 1, so an alert would miss the first failure.
 """
 
 

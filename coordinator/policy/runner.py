@@ -40,7 +40,7 @@ from cw_snapshot.coordinator.state import flocked, make_private_dir
 from cw_snapshot.errors import CwError, ExitCode
 
 POLL_INTERVAL = timedelta(seconds=5)
-"""The polling interval for the jobs and the policy file."""
+"""How often the policy runner lists the running jobs and checks whether the policy file has changed."""
 PRUNE_INTERVAL = timedelta(hours=25)
 """The interval between prunes of the repository. Each frees the unused data that the previous one marked for
 deletion, which gives a grace period of a day.
@@ -50,7 +50,9 @@ _POLL_CPU_DIVISOR = 100
 within 1% of a core, however many jobs there are.
 """
 _LAST_TAKE = "last take"
-"""The name of the asyncio tasks that take a job before its node is preempted. A shutdown lets them finish."""
+"""The name of the asyncio tasks that take a job before its node is preempted or its time limit ends. When the
+runner shuts down, it cancels other tasks and lets those with this name finish.
+"""
 _LATE = 60.0
 """How many seconds late a take may start before the runner warns that too many are due at once."""
 _CHECK_CONCURRENCY = 1
@@ -84,7 +86,7 @@ def runner_lock(state_dir: Path) -> Iterator[None]:
 
 
 def runner_is_active(state_dir: Path) -> bool:
-    """Return whether a runner is active."""
+    """Return whether a policy runner is using this state directory."""
     try:
         with runner_lock(state_dir):
             return False
@@ -94,7 +96,9 @@ def runner_is_active(state_dir: Path) -> bool:
 
 @dataclass(slots=True)
 class RunnerDeps:
-    """The runner's dependencies; tests and benchmarks replace them."""
+    """What the policy runner gets from its caller: the functions and objects that list jobs, run commands,
+    save state, log and tell the time. Tests and benchmarks replace them.
+    """
 
     find_jobs: Callable[[Instant, Callable[[str], None]], list[RunningJob]]
     """A function that lists the running jobs. It passes the error of any one job to the callback that it is
@@ -126,8 +130,8 @@ class PolicyRunner:
     _stamp: tuple[int, int, int] | None = field(init=False)
     _tables: dict[PolicyTask, Timetable] = field(init=False)
     _job_states: dict[str, PolicyJobState] = field(default_factory=dict)
-    """The last task times and statistics of each job that a policy selects, or that has a task in
-    progress.
+    """By job id, when the job's takes, verifications and drills last ran, and their statistics. Holds the
+    jobs that a policy selects, or for which one of these is in progress.
     """
     _rules: dict[str, JobRules] = field(default_factory=dict)
     _executor: TaskExecutor = field(init=False)
@@ -135,14 +139,18 @@ class PolicyRunner:
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
     _polling: bool = False
     _next_poll: float = 0.0
-    """When the next poll is due, by `time.monotonic`."""
+    """When the runner next lists the running jobs and checks the policy file for changes, by
+    `time.monotonic`.
+    """
     _reload: bool = False
     _outdated: bool = False
     _ending: bool = False
     _begun: float = field(init=False)
     """When the runner started, on the monotonic clock."""
     _noticed: bool = False
-    """Whether a preemption notice arrived before the first poll had found the jobs."""
+    """Whether a preemption notice arrived before the runner had first listed the running jobs. If so, it is
+    handled as soon as that list is there.
+    """
     _pod_notices: set[tuple[str, int, str]] = field(default_factory=set)
     """The pod evictions and node drains seen at the last poll, as (job, incarnation, trigger), so that each
     causes only one take.
@@ -162,9 +170,11 @@ class PolicyRunner:
         self._begun = self.deps.now().ticks
 
     async def run(self) -> None:
-        """Run until SIGTERM or SIGINT, then abort running takes, which resumes their jobs.
+        """Apply the policies until SIGTERM or SIGINT. Then abort the takes in progress, which resumes their
+        jobs.
 
-        Preemption takes may finish unless a second signal arrives: the preemption may be what shuts us down.
+        Takes that a preemption notice started are allowed to finish, unless a second signal arrives: the same
+        preemption may be what shuts the runner down.
         """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -201,7 +211,9 @@ class PolicyRunner:
         self._woken.set()
 
     def notice(self) -> None:
-        """Handle a preemption notice for this node."""
+        """Handle a preemption notice for this node: make a take due at once for each job whose policy has the
+        trigger `on_signal`.
+        """
         self._noticed = self._next_poll == 0  # the jobs are not known yet
         if self._noticed:
             return

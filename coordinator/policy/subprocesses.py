@@ -19,21 +19,26 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import ExitCode
 
 CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
-"""The argv prefix of our own commands."""
+"""The start of the argv with which the policy runner runs a `cw-snapshot` command as a subprocess."""
 _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
 """A Python program that runs its arguments at nice 19. Our container image has no nice(1)."""
 LOW_PRIORITY_CLI_ARGV = (sys.executable, "-I", "-S", "-c", _NICE, *CLI_ARGV)
-"""The argv prefix of our I/O- and CPU-heavy commands, which yield the CPU to this node's jobs."""
+"""The start of an argv that runs a `cw-snapshot` command at nice 19. It is for verifications, drills and
+prunes, which would otherwise take CPU time from this node's jobs.
+"""
 _KILL_DELAY = 2 * deadlines.GIVE_UP
-"""How long a command gets between SIGTERM and SIGKILL. It is long because an aborted take first resumes its
-job, which may take criu a long time. If the take is killed, its guard does the rest.
+"""How long a subprocess of the policy runner gets between SIGTERM and SIGKILL. It is long because an aborted
+take first resumes its job, for which criu may need a long time. If the take is killed, its guard resumes the
+job.
 """
 _MAX_STDERR = 2000
 """How many characters of a command's error output to keep."""
 _MAX_STDOUT = 16 << 20
 """How many bytes of a command's stdout to keep; enough for the largest `--json` output of our commands."""
 _DRAIN_TIMEOUT = timedelta(seconds=1)
-"""How long to wait for a command's last output: surviving children may keep the pipe open."""
+"""How long to wait for the rest of a subprocess's output after it has exited. There is a limit because its
+children may keep the pipes open.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +70,9 @@ class CommandResult:
 
     @property
     def message_with_fix(self) -> str:
-        """Return the error message followed by its fix."""
+        """Return the failed command's error message, followed by its advice on how to fix the error, if it
+        gave any.
+        """
         return f"{self.message} Fix: {fix}" if (fix := self.document.get("fix")) else self.message
 
 
@@ -76,7 +83,7 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self._logged = {1: bytearray(), 2: bytearray()}
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
-        """Set once the command has exited and its pipes are closed."""
+        """An event that is set once the subprocess has exited and its stdout and stderr pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         said, most = self._logged[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR
@@ -103,11 +110,11 @@ async def run(
     given: Mapping[str, Any] | None = None,
     patience: timedelta = _KILL_DELAY,
 ) -> CommandResult:
-    """Run a command to completion. If it exceeds `limit` or the call is cancelled, signal it to abort and
-    wait for it to exit.
+    """Run a command, and return its exit status and output. If it exceeds the time `limit` or the call is
+    cancelled, send it SIGTERM and wait for it to exit.
 
-    :param given: a document for its stdin.
-    :param patience: how long to wait after that signal before killing it.
+    :param given: a document to write to its stdin, as JSON.
+    :param patience: how long to wait after SIGTERM before sending SIGKILL.
     """
     try:
         process, output = await asyncio.get_running_loop().subprocess_exec(
@@ -144,7 +151,7 @@ async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
 
 
 async def _terminate(group: int, output: _OutputCollector, patience: timedelta) -> None:
-    """Signal a command and its children to exit, and make sure that they do."""
+    """Send SIGTERM to a subprocess's process group, and SIGKILL if it has not ended within `patience`."""
     for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
         with suppress(ProcessLookupError):
             os.killpg(group, number)

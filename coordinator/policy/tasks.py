@@ -40,7 +40,9 @@ unreachable store.
 """
 _MACHINE_FAULTS = ("no-room-for-drill", "not-isolated", "gpus-differ", "rdma-devices-differ")
 _RETENTION_TIMEOUT = timedelta(minutes=30)
-"""The time limit for retention: one listing, plus one deletion per expired snapshot."""
+"""The time limit for deleting the snapshots that a policy no longer keeps: one listing of the job's
+snapshots, plus one deletion for each expired one.
+"""
 _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
 _WEBHOOK_TIMEOUT = timedelta(seconds=10)
@@ -58,8 +60,8 @@ class _TaskRun:
     """One execution of a policy task, such as a take or a drill, with the job's rules and statistics."""
 
     task: str
-    """The name of the task: "take", "verify", "drill" or "retention"; for an event about automatic recovery
-    or migration, its cause.
+    """The name of the policy task: "take", "verify", "drill" or "retention". When this object only serves to
+    report an automatic recovery or migration, it is the cause of that instead, such as "node loss".
     """
     job: str
     rules: JobRules
@@ -112,8 +114,8 @@ class CommandTaskExecutor(TaskExecutor):
         return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
-        """Run a cw-snapshot command with the policy's timeout, and its limits on the pause and on the files
-        copied in it.
+        """Run a cw-snapshot command as a subprocess, within the policy's timeout. The policy's limits on the
+        length of the pause, and on the bytes of files copied during the pause, are passed in its environment.
         """
         environment = self._environment
         if rules.max_pause is not None:
@@ -190,7 +192,9 @@ class CommandTaskExecutor(TaskExecutor):
             await self._apply_retention(run, run.rules.retention)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
-        """Log the findings of a take, except kinds that the previous take also had."""
+        """Log the preflight findings in a take's report. Those whose code the job's previous take also
+        reported are left out, so that the log does not repeat them at every take.
+        """
         found = merge_similar(map(Finding.from_json, report.get("findings", [])))
         for finding in found:
             if finding.code not in self._warned.get(job, ()):
@@ -291,7 +295,9 @@ class CommandTaskExecutor(TaskExecutor):
             await self._notify(run, run.event("after", **more))
 
     async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:
-        """Run hooks in order, and return the error of the first that fails."""
+        """Run the policy's hook commands in order, each with `event` as JSON on its stdin. Stop at the first
+        that fails and return its error message; return "" if all succeed.
+        """
         deadline = run.rules.hooks.deadline
         for hook in hooks:
             ended = await self.run_hook(hook, run.rules, event)
@@ -301,7 +307,9 @@ class CommandTaskExecutor(TaskExecutor):
         return ""
 
     async def _notify(self, run: _TaskRun, event: Mapping[str, Any]) -> bool:
-        """Notify the webhook, and return whether that worked."""
+        """Post an event to the webhook of the job's policy, and return whether that worked. Return False if
+        the policy has no webhook.
+        """
         if run.rules.notify is None:
             return False
         given = {"url": run.rules.notify.webhook, "event": event}

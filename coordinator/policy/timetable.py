@@ -44,26 +44,27 @@ class Timetable:
         self.parallel = parallel
         self.jobs: dict[str, ScheduledJob] = {}
         self.last_runs: dict[str, LastRun] = {}
-        """When this queue's task (take, verification, ...) last ran, for each job that is scheduled or has
-        one in progress.
+        """By job id, when the job's last take (or verification, drill or prune, whichever this timetable
+        plans) ran and how it ended. Holds the jobs that are scheduled or have one in progress.
         """
         self.running: dict[str, StartedRun] = {}
         self._heap: list[tuple[float, int, str, RunReason]] = []
-        """The planned takes or other tasks, as a heap of (monotonic due time, sequence number, job, reason).
-        Superseded entries stay until they reach the top.
+        """The planned takes (or verifications, drills or prunes), as a heap of (monotonic due time, sequence
+        number, job id, reason). Rescheduling a job pushes a new entry; its old one is discarded when it
+        reaches the top.
         """
         self._count = 0
         self._current: dict[str, int] = {}
-        """For each job, the sequence number of its valid entry in the heap of planned tasks. Its other
-        entries are superseded.
+        """By job id, the sequence number of the job's valid entry in the heap of planned takes or other
+        tasks. Entries with another number are left over from before the job was rescheduled, and are ignored.
         """
         self._urgent: dict[str, DueRun] = {}
         """By job, the take that is due before a preemption or time limit. These ignore the limit on
         concurrent takes.
         """
         self._first_try: dict[str, float] = {}
-        """When each job's last take or other task began, on the monotonic clock. Retries after a preemption
-        notice don't count, so this shows how long they have gone on.
+        """By job id, when the job's last take or other task began, on the monotonic clock. Retrying a take
+        after a preemption notice does not update it, so it tells for how long the runner has been retrying.
         """
         self._offset: float | None = None
 
@@ -76,7 +77,8 @@ class Timetable:
     ) -> None:
         """Replace the set of jobs to schedule. Takes and other tasks in progress are unaffected.
 
-        :param last_runs: when the task last ran for the jobs that are new here.
+        :param last_runs: by job id, the saved record of the job's last take or other task. It is used only
+            for jobs that this timetable does not know yet.
         :param log: gets the error of a job whose due time can't be computed, and which is therefore left out.
         """
         self._detect_clock_change(now)
@@ -141,8 +143,8 @@ class Timetable:
         self._schedule(job, now)
 
     def notice(self, now: Instant) -> list[str]:
-        """Handle a preemption notice: make every job with the trigger `on_signal` due now, and return these
-        jobs.
+        """Handle a preemption notice: make a take due now for every job whose policy has the trigger
+        `on_signal`, and return the ids of these jobs.
         """
         noticed = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
         for job in noticed:
@@ -164,8 +166,8 @@ class Timetable:
         return min(times, default=None)
 
     def _next(self) -> float | None:
-        """Return the due time of the earliest planned task, or None. Drops superseded entries from the top of
-        the heap.
+        """Return the monotonic time at which the earliest planned take or other task is due, or None if none
+        is planned. On the way, discard heap entries of jobs that have since been rescheduled or removed.
         """
         while self._heap:
             ticks, number, job, _ = self._heap[0]

@@ -1,6 +1,6 @@
-"""The records of jobs and operations in the state directory. Nothing here takes, restores or asks another
-node.
+"""The records of jobs and operations in the state directory. No code here performs a take or a restore, or
+contacts another node.
 
 `jobs` has the job records, `operations` records takes, restores and migrations, `index` lists the jobs that
-may run, and `audit` writes the audit trail.
+may be running, and `audit` writes the audit trail.
 """

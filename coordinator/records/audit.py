@@ -1,7 +1,7 @@
 """The audit trail: JSON lines that say who did what, sent to syslog and appended to a file.
 
-An action leaves one line before it does anything and one with its outcome, so a killed command has left its
-first. Nothing here raises or is called in a pause. Format: docs/guides/users.md.
+Each action writes one line before it begins and one with its outcome, so even a command that is killed leaves
+a trace. No function here raises, or is called while a job is paused. Format: docs/guides/users.md.
 """
 
 from __future__ import annotations
@@ -30,13 +30,15 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import SnapshotRef
 
 _AUTHPRIV_INFO = 10 << 3 | 6
-"""The syslog(3) priority authpriv.info. Ordinary users can't read this facility."""
+"""The syslog(3) priority of audit lines: authpriv.info. Ordinary users can't read this facility's log."""
 _SYSLOG_SECONDS = 0.2
 _LONGEST_TEXT = 256
 _LONGEST_LIST = 32
 _USERS = ("socket", "standby")
 _stuck: set[str] = set()
-"""The syslog sockets whose last send failed. We don't wait for them again until they accept a line."""
+"""The paths of the syslog sockets to which the last audit line could not be sent. Later sends to them don't
+block, until one succeeds.
+"""
 
 
 @contextmanager
@@ -68,7 +70,7 @@ def on_repository(
 
 
 def denied(settings: Settings, name: str, error: BaseException, **what: Any) -> None:
-    """Record a request that was turned down."""
+    """Write an audit line about a request that was refused, with the error that says why."""
     _write(settings, "denied", {"action": name, **what, **outcome_of(error)})
 
 
@@ -85,8 +87,8 @@ def audit_deletions(settings: Settings, repository: Repository) -> Repository:
 
 
 def _truncate(value: Any) -> Any:
-    """Truncate the strings and lists in a value. Callers choose some of the text, and syslog cuts
-    long lines.
+    """Return a value for an audit line, with its long strings and lists shortened. Users choose some of the
+    text, and syslog would cut off a line that is too long.
     """
     if isinstance(value, Mapping):
         return {key: _truncate(one) for key, one in value.items()}
@@ -125,11 +127,13 @@ def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
 
 
 def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
-    """Append a line to the audit file. It is opened for each line, which allows rotation and `chattr +a`.
+    """Append a line to the audit file. The file is opened anew for each line, which allows rotation and
+    `chattr +a`.
 
-    Any user can cause any number of lines, and must not fill the disk. So lines about denied requests may use
-    only as much of it as one owner's job logs may. Lines about users' actions stop when half of the space
-    reserved for job and operation records is used.
+    Any user can cause any number of lines, and must not be able to fill the disk. Part of the disk is
+    reserved for job and operation records. So a line about a denied request is refused once the file is
+    larger than half of the free space beyond that reserve. A line about an ordinary user's action is refused
+    once half of the reserve is used.
     """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with open_path(Path(path).parent, make=0o700) as folder:

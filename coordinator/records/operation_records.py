@@ -74,12 +74,15 @@ def is_node_part(name: str) -> bool:
 
 
 def find_operation(state_dir: Path, wanted: str) -> Path:
-    """Return the folder of an operation: by id or a unique prefix of one, `latest`, `latest:JOB[@OWNER]`.
+    """Return the folder of the operation that `wanted` names: an id or a unique prefix of one, `latest`, or
+    `latest:JOB[@OWNER]`.
 
-    A node's part of an operation matches only if no whole operation does.
+    The record that a participant keeps of its side of an operation matches only if no coordinator's record
+    does.
 
     :raises OperationNotFoundError: no operation matches, or several do.
-    :raises SeveralOwnersError: the id has had several owners, and `latest:JOB` names none.
+    :raises SeveralOwnersError: several owners have used the job id, and `latest:JOB` does not say which is
+        meant.
     """
     kept = operations_by_age(state_dir)
     whole = [folder for folder in kept if not is_node_part(folder.name)]
@@ -105,8 +108,9 @@ def _matching(kept: list[Path], wanted: str) -> list[Path]:
 def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
     """Return the folder of a job's newest operation, in a list of at most one.
 
-    If several owners have used the job id and none is given, that is ambiguous and raises, unless the
-    operation is running: it then holds the job's lock, and error messages refer to it as `latest:JOB`.
+    If several owners have used the job id and `owner` is None, this raises `SeveralOwnersError`. The
+    exception is a newest operation that is still running: it holds the job's lock, and our error messages
+    tell users to refer to it as `latest:JOB`.
     """
     own = [
         (folder, record)
@@ -145,13 +149,16 @@ def read_record(folder: Path) -> dict[str, Any]:
 
 
 def read_progress(folder: Path) -> dict[str, Any]:
-    """Return an operation's progress, now or when its command died. It is empty if unknown."""
+    """Return what an operation last wrote to its progress file: its phase, and the bytes that each node has
+    processed. Return {} if there is no such file.
+    """
     return _read(folder / PROGRESS)
 
 
 def read_recoverable(folder: Path) -> dict[str, Any]:
-    """Return what a take noted when its snapshot became recoverable: the id (`snapshot`), the time (`at`),
-    and how many `seconds` that took. Return {} if it has not.
+    """Return what a take noted when its snapshot became recoverable: the snapshot's id (`snapshot`), the time
+    (`at`), and how many `seconds` the take needed for that. Return {} if the snapshot has not become
+    recoverable.
     """
     return _read(folder / RECOVERABLE)
 
@@ -184,14 +191,17 @@ def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
 
 
 def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
-    """Return the snapshot that a take has made, durable or only recoverable."""
+    """Return the id of the snapshot that a take has made, whether durable or only recoverable; None if it has
+    made none.
+    """
     return record.get("result", {}).get("snapshot") or read_recoverable(folder).get("snapshot") or None
 
 
 def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Yield the folder and record of each take whose command ran here, newest first.
+    """Yield the folder and record of each take that was coordinated from this machine, newest first.
 
-    A node's part of a take is left out, since it does not know how the whole take ended.
+    The records that participants keep of their side of a take are left out, since they don't say how the
+    whole take ended.
     """
     for folder in reversed(operations_by_age(state_dir)):
         if not is_node_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
@@ -199,10 +209,10 @@ def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
 
 
 def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
-    """Return the snapshot of the take that stopped a job (`take --stop`). Waits for a take that is about to
-    record this.
+    """Return the id of the snapshot with which `take --stop` ended a job, or None if the job's last take was
+    not of that kind. If that take is still running, wait for it to end.
 
-    :param since: the job's start time, in UTC and ISO 8601.
+    :param since: the job's start time, in UTC and ISO 8601. Earlier takes are ignored.
     """
     for folder, record in _takes(state_dir):
         if record["job"] != job or record["begun"] < since:

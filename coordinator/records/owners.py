@@ -10,7 +10,9 @@ __all__ = ["ROOT", "OwnedRecord", "of_uid", "of_user", "owner_of", "owner_of_com
 
 
 class OwnedRecord(Protocol):
-    """The record of a job, on one node or several."""
+    """The fields from which a job's owner is determined. The records of single-node and of multi-node jobs
+    both have them.
+    """
 
     @property
     def owner(self) -> str: ...

@@ -13,26 +13,31 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.records.operation_records import host
 
 VIA = "CW_SNAPSHOT_VIA"
-"""The environment variable that names the service which started a command."""
+"""The environment variable in which one of our services, such as the policy runner, passes its name to the
+commands that it starts, for the audit trail.
+"""
 
 
 def act_for(caller: Mapping[str, Any]) -> None:
     """Set the user on whose behalf this process works. Its operation records and audit lines name that user
     from now on.
 
-    :param caller: `uid`; `via`, the way in (`socket`, `standby`, `agent`, `policy`); and what else tells
-        where the call came from: `pid`, `owner`, `container`, `pod`, `address`. `user` defaults to the uid's.
+    :param caller: the user's `uid`, and `via`: how the request arrived (`socket`, `standby`, `agent` or
+        `policy`). It may also say where the request came from (`pid`, `owner`, `container`, `pod`,
+        `address`), and give a `user` name, which defaults to that of the uid.
     """
     caller_context.identity.clear()
     caller_context.identity.update(caller)
 
 
 def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return the user, uid and host of this command or the caller it serves, plus `sudo_user` under sudo.
+    """Return who asked for the current operation: the user name, uid and host of this command, or of the
+    caller that it serves.
 
-    sudo's value is only a variable in root's environment: a hint, not proof.
+    Under sudo, the result also has `sudo_user`. That comes from the variable SUDO_USER, which root can set to
+    anything, so it is a hint and not proof.
 
-    :param environment: None for ours.
+    :param environment: where to look for SUDO_USER; None for this process's environment.
     """
     uid = caller_context.identity.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")

@@ -9,8 +9,8 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
 class UserRepository(Repository):
-    """A repository that shows only one uid's snapshots. A damaged commit names no owner, so only root sees
-    it.
+    """A repository that shows only one uid's snapshots. A snapshot whose commit object is damaged has no
+    known owner, so it is hidden too: only root sees it.
     """
 
     def __init__(self, whole: Repository, uid: int) -> None:

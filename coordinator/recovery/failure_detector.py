@@ -47,8 +47,9 @@ class NodeLossReport:
     loss: JobLoss
     survey: NodeSurvey
     proofs: dict[str, str]
-    """How each unreachable node is proven dead: `scheduler` (it reports the node off), `assumed` (the user
-    says so), or `lease`, which holds only once the witnesses were told to stop renewing the job's lease.
+    """By node name, the proof that an unreachable node is dead: `scheduler` (the scheduler reports it as
+    off), `assumed` (the user passed --assume-dead), or `lease`. The last holds only after the witnesses have
+    been told to stop renewing the job's lease, and it has expired.
     """
     lease: leases.LeaseStatus | None
     at: float = field(default_factory=time.time)
@@ -161,10 +162,11 @@ class FailureDetector:
 def _may_fence(loss: JobLoss, proofs: Collection[str], lease: leases.LeaseStatus, paused: float) -> bool:
     """Return whether the job's lease may be ended to prove its unreachable nodes dead.
 
-    Ending it (fencing) kills every tree, so all trees must have a lease, and the job must be unable to
-    continue anyway.
+    Ending the lease (fencing) kills every tree of the job, the healthy ones too. So it is allowed only if all
+    trees have a lease, and the job can't continue anyway.
 
-    :param paused: how many seconds we have seen the job wait for the outcome of a migration.
+    :param paused: for how many seconds the job has been seen paused, waiting to learn whether a migration
+        committed.
     """
     nodes = loss.job.nodes
     if len(lease.left) < len(nodes):

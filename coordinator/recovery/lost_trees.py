@@ -1,7 +1,8 @@
-"""Determines which trees a job has lost, and which snapshots can bring it back. Pure.
+"""Determines which trees a job has lost, and which snapshots it can be restored from. Pure.
 
 Invariant: every node on which a tree of the job may run either answers, so that the tree can be killed, or is
-a suspect. No new incarnation begins until each suspect is proven dead.
+listed as a suspect (unreachable, and perhaps still running it). No new incarnation begins until each suspect
+is proven dead.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TreeRecord:
-    """A node's record of one tree."""
+    """What a node's agent reports about one tree of a job that runs or ran there."""
 
     node: str
     tree: int
     incarnation: int
     state: str
-    """The tree's state: `running`, `ended` or `lost`."""
+    """The tree's state: `running`, `ended` (with an exit status), or `lost` (gone without one, as after a
+    reboot).
+    """
     exit_code: int | None = None
     started: str = ""
     restored_from: str = ""
@@ -83,11 +86,11 @@ def assess_loss(
 
 
 def unreachable_trees(loss: JobLoss, leased: Collection[str]) -> list[int]:
-    """Return the trees that may run on an unreachable node, whose leases must expire before the job is
-    restored.
+    """Return the numbers of the trees that may be running on an unreachable node. Their leases must expire
+    before the job is restored.
 
-    :param leased: the unreachable nodes that only a lease proves dead. If the job's record does not list one
-        of them, it may have any tree.
+    :param leased: the unreachable nodes whose only proof of death is the end of the lease. If one of them is
+        not in the job's record, any tree might be there, so all are returned.
     """
     strangers = [node for node in leased if node not in loss.job.nodes]
     return [tree for tree, node in enumerate(loss.job.nodes) if strangers or node in loss.suspects]
@@ -98,7 +101,9 @@ def _in_place(record: TreeRecord, job: ClusterJob) -> bool:
 
 
 def _current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
-    """Return the records of this incarnation's trees."""
+    """Return those of the nodes' tree records that belong to the job as it is now: they are on the node that
+    the job's record names for that tree, and not of an earlier incarnation.
+    """
     return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
 
 
@@ -109,8 +114,8 @@ def _restored_since(record: TreeRecord, job: ClusterJob) -> bool:
 
 
 def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
-    """Return whether another machine has migrated, restored or restarted the job since this record was
-    written.
+    """Return whether this machine's record of a job is out of date: the trees that the nodes report (`seen`)
+    show that a command on another machine has since migrated, restored or restarted it.
     """
     return any(
         (one.runs and not _in_place(one, job) and one not in stale_trees(job, [one]))
@@ -156,9 +161,11 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
 
 
 def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
-    """Return the snapshots that this incarnation made or descends from, newest first like `commits`.
+    """Return the snapshots that a job may be recovered from, newest first: those taken of its current
+    incarnation, and of the incarnations that it descends from through restores.
 
-    That excludes an earlier run under the same id, and snapshots abandoned by restoring an older one.
+    That excludes the snapshots of an earlier job with the same id, and those that were abandoned by restoring
+    an older one.
     """
     left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
     found: list[Commit] = []
@@ -184,10 +191,12 @@ def is_later(snapshot: str, commit: Commit) -> bool:
 
 
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
-    """Return whether the snapshot of `commit` may be an ancestor of the snapshot `origin`: it is not newer,
-    and its job was first started at the time `run`.
+    """Return whether the snapshot that `commit` describes may be an ancestor of the snapshot with the id
+    `origin`.
 
-    A commit lists only its nearest predecessors, so the times in the snapshot ids are compared too.
+    It must not be newer, and must be of the same job rather than an earlier one with that id: `run` is when
+    the job was first started. A commit lists only the last few snapshots before it, so the timestamps in the
+    snapshot ids are compared too.
     """
     later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
     return not later and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))

@@ -30,8 +30,8 @@ class NodeSurvey:
     errors: dict[str, CwError]
 
     def raise_agent_errors(self, nodes: Iterable[str]) -> None:
-        """Raise the error of any of these nodes that is reachable but could not answer, as with an
-        old agent.
+        """If any of `nodes` was reachable but answered the query about a job's trees with an error, as an
+        agent that is too old does, raise that error.
         """
         for node in nodes:
             if node in self.errors and not isinstance(self.errors[node], NodeUnreachableError):
@@ -67,10 +67,10 @@ def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
 
 
 def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> list[str]:
-    """Return the nodes that are unreachable or have lost their tree, which is reason to recover. Changes
-    nothing.
+    """Return the job's nodes that are unreachable or on which its tree has vanished. If there are any, the
+    job needs a recovery. Changes nothing.
 
-    :raises CwError: an agent is too old.
+    :raises CwError: an agent is too old to answer.
     """
     migrating = undecided_migration_nodes(jobs, job.id)
     found = survey_nodes(job.id, cluster, [*job.nodes, *migrating])

@@ -1,4 +1,6 @@
-"""Recovering a job: all its trees go back to one snapshot, the lost ones on spares."""
+"""`cw-snapshot recover`: after a node loss, restores all of a job's trees from one snapshot, with spares in
+place of the lost nodes.
+"""
 
 from __future__ import annotations
 
@@ -88,8 +90,8 @@ class RecoverRequest:
 
 
 class Recovery:
-    """One run of `cw-snapshot recover`. It kills no tree before it has proof of death, a snapshot
-    and spares.
+    """One run of `cw-snapshot recover`. It kills the job's surviving trees only once it has proof that the
+    lost nodes are dead, a snapshot to restore, and enough spare nodes.
     """
 
     def __init__(
@@ -115,9 +117,9 @@ class Recovery:
         """
 
     def run(self) -> RecoverReport:
-        """Recover the job, or only plan that, and return the report.
+        """Recover the job, or in a dry run only plan the recovery, and return the report.
 
-        :raises CwError: the job does not run again. Running this again is safe.
+        :raises CwError: the job could not be recovered. It is safe to try again.
         """
         if self._request.plan_only:
             self._recover(self._detector.wait_for_proof(timedelta()))
@@ -207,8 +209,11 @@ class Recovery:
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
-        """Yield the snapshots that the agents' caches and the repository offer. Wait longer for a slow
-        repository if the caches have none that this incarnation made or descends from.
+        """A context that yields the job's snapshots that can be restored from the agents' caches or from the
+        repository.
+
+        If the repository is slow to answer and the caches have no snapshot of this incarnation or its
+        ancestors, ask again with a longer timeout.
         """
         job, awake = found.loss.job, found.survey.awake
         ask = partial(recovery_sources, self._settings, self._cluster, job.id, awake, members=job.nodes)
@@ -254,8 +259,9 @@ class Recovery:
             answers_of(ask_all(ends))
 
     def _kill_and_fence(self, found: NodeLossReport) -> None:
-        """Kill the surviving trees. Where only a lease can end an unreachable tree, have the witnesses stop
-        renewing it, and wait until it expires. On return, no tree of the job runs anywhere.
+        """Kill the job's trees on the nodes that answer. If an unreachable node is not known to be off, have
+        the witnesses stop renewing the job's lease and wait until it expires, which kills any tree there. On
+        return, no tree of the job runs anywhere.
         """
         job, safe_at, running = found.loss.job, 0.0, self._still_running(found.survey)
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
@@ -270,11 +276,11 @@ class Recovery:
         self._timer.lap("stop")
 
     def _still_running(self, then: NodeSurvey) -> list[TreeRecord]:
-        """Ask the nodes again, and return the job's trees that still run.
+        """Ask the nodes again, and return the job's trees that still run, so that they can be killed.
 
-        Minutes may have passed waiting for the store or the scheduler. If another command has started a tree
-        meanwhile, raise so that the recovery starts over: a request to kill incarnation 0 would kill that
-        tree too, since 0 matches any incarnation.
+        Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler. If
+        another command has started a tree meanwhile, raise so that the recovery starts over. Otherwise that
+        new tree could be killed too: in a kill request, incarnation 0 matches any incarnation.
         """
         now = survey_nodes(self._job, self._cluster, then.awake)
         if {one.identity for one in now.seen} - {one.identity for one in then.seen}:
@@ -284,8 +290,11 @@ class Recovery:
     # -- beginning the new one ----------------------------------------------------------
 
     def _clear_old_stop(self, found: NodeLossReport) -> None:
-        """Replace this machine's record of the job if it still describes an earlier, stopped incarnation,
-        because another machine began the one being recovered.
+        """If this machine's record of the job says that a user stopped it, replace it with the record of the
+        incarnation being recovered.
+
+        Such a record is out of date: the job was started or restored again from another machine after that
+        stop.
         """
         if self._known and self._known.stop_asked:
             with self._jobs.lock(self._job):
@@ -354,8 +363,8 @@ class Recovery:
 def _advice(error: CwError, job: str) -> str:
     """Return the advice to show the user when a recovery's restore has failed.
 
-    The restore's own advice is replaced if its outcome is unknown: it would say to `stop` the job, which then
-    could not be recovered.
+    If it is unknown whether the restore resumed the job, its own advice is not used. That would be to run
+    `cw-snapshot stop`, and a stopped job can't be recovered.
     """
     again = f"`cw-snapshot recover {job}`, with the same options, tries again."
     if error.code == "restore-unsure" or error.fix == "restore again.":

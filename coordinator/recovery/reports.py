@@ -81,9 +81,10 @@ class RecoveryTimer:
             report.death_timed_by = "command"
 
     def time_redone(self, job: ClusterJob, commit: Commit) -> None:
-        """Record the seconds of lost work, from the snapshot's pause to the node's death.
+        """Put into the recovery's report how many seconds of work the job must repeat: from the pause in
+        which the restored snapshot was made to the node's death.
 
-        Snapshots of older releases record only the end of their upload.
+        Snapshots of older releases don't record when their pause was, so the end of their upload is used.
         """
         if commit.snapshot == job.restored_from:
             kept_until = datetime.fromisoformat(job.started).timestamp()

@@ -34,8 +34,11 @@ class NodeReplacement:
     def to_replace(
         self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
     ) -> tuple[list[str], list[str]]:
-        """Return the job's unreachable or broken nodes, and as many of the spares that the user has `named`,
-        preferring idle ones that are not drained. A node that answers again is not replaced.
+        """Return two lists: the job's nodes that are unreachable or declared broken, and a spare for each
+        from those that the user has `named`. The second is empty if the user named none.
+
+        Spares that are idle and not drained are preferred. A node that answers again is not replaced, unless
+        it is declared broken.
         """
         job, awake = self.job, found.awake
         dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]
@@ -57,10 +60,11 @@ class NodeReplacement:
     def acquire(
         self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, drain: str | None
     ) -> Iterator[dict[str, str]]:
-        """Yield a mapping from each old node to its spare. On exit, release the nodes that the job is not on.
+        """Get a spare for each node in `old`, and yield the mapping from old node to spare. On exit, give
+        back to the scheduler those of the old and spare nodes that the job does not run on.
 
-        :param named: one spare for each old node, or none to let the scheduler choose.
-        :param drain: the reason to drain the nodes that the job has left.
+        :param named: one spare for each old node, or empty to let the scheduler choose.
+        :param drain: if given, the nodes that the job has left are drained, with this text as the reason.
         :raises CwError: there are too few spares.
         """
         new = list(named)

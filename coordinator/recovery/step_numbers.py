@@ -15,8 +15,8 @@ from cw_snapshot.errors import CwError
 
 DEFAULT_STEP_PATTERN = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
 _TAIL = 500
-"""How many lines at the end of a job's log are searched for its last training step. A crash may have added
-many.
+"""How many lines at the end of a job's log are searched for its last training step. There are this many
+because a crash may have printed long tracebacks after that step.
 """
 _LONGEST = 18
 
@@ -43,10 +43,12 @@ class LastStep:
 def last_step(
     job: str, survivors: Mapping[int, str], cluster: Cluster, pattern: re.Pattern[str]
 ) -> LastStep | None:
-    """Return the last training step in the log of the lowest or highest numbered surviving tree, since
+    """Return the last training step number that a job logged before it lost a node, or None if none is found.
+
+    Only the logs of the lowest and the highest numbered surviving tree are searched, since training
     frameworks print steps on the first or last rank.
 
-    :param survivors: the node of each surviving tree.
+    :param survivors: the node of each surviving tree, by tree number.
     """
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
         with suppress(CwError), cluster.connect([survivors[tree]]) as clients:

@@ -16,7 +16,8 @@ __all__ = ["NoSparesError", "NodeState", "Scheduler", "scheduler_of"]
 
 
 def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
-    """Return the scheduler of a job's nodes. Use one object for all calls of a recovery or a migration.
+    """Return the scheduler of a job's nodes: Slurm, or a stand-in that reads the cluster file. Use one object
+    throughout a recovery or migration, since it remembers which nodes it has acquired.
 
     :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
     """

@@ -1,7 +1,9 @@
-"""Node states as files in one folder, written by BMC pollers, health checks, the lab and us.
+"""Node states as files in one folder, written by scripts that poll the nodes' BMCs, by health checks, by the
+lab and by cw-snapshot itself.
 
-`NODE.off`, `NODE.fenced` and `NODE.drain` each hold a reason (docs/guides/failures.md). One file per fact
-needs neither a lock nor a parser.
+`NODE.off` says that a node is powered off, and expires unless it is rewritten. `NODE.fenced` says the same
+until it is deleted. `NODE.drain` says that jobs should leave the node. Each holds a reason as text
+(docs/guides/failures.md). With one file per fact, neither a lock nor a parser is needed.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ less than a node needs to boot and get a job, so a BMC poller that stops refresh
 proof of death.
 """
 _SKEW_SECONDS = 5.0
-"""How many seconds in the future a node state file's modification time may lie, since a file server's clock
-may be ahead.
+"""How many seconds in the future the modification time of a `NODE.off` file may lie, for the file to still
+prove that the node is powered off. A file server's clock may be ahead of this machine's.
 """
 _REASON_BYTES = 500
 
@@ -51,7 +53,9 @@ class NodeStateFiles:
         return NodeState(off=bool(off), draining=bool(drain), reason=off or drain)
 
     def drain(self, node: str, reason: str) -> None:
-        """Mark a node as drained. An earlier reason stays."""
+        """Mark a node as drained, by writing `reason` to the file `NODE.drain`. If that file exists, it keeps
+        its earlier reason.
+        """
         path = self.folder / f"{node}.drain"
         try:
             self.folder.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -62,8 +66,10 @@ class NodeStateFiles:
             raise NodeStatesError(path=path, why=error.strerror) from error
 
     def _read(self, name: str, *, expires: bool = False) -> str:
-        """Return the reason in a state file, or its path if it is empty. Return "" if it is missing or
-        expired.
+        """Return the text of a node state file such as `NODE.off`, which gives the reason for that state, or
+        the file's path if it is empty.
+
+        Return "" if the file is missing, or if `expires` is set and the file was not written recently.
         """
         path = self.folder / name
         try:

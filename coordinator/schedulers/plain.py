@@ -1,4 +1,6 @@
-"""A cluster without a scheduler, such as a lab: the cluster file names the spares and the node states."""
+"""Spares and node states for a cluster without a scheduler, such as a lab. The cluster file lists the spare
+nodes, and names the folder whose files say which nodes are off or drained.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ class NodeOutOfServiceError(CwError):
 
 @dataclass(frozen=True)
 class PlainScheduler(Scheduler):
-    """The scheduler of a cluster that has none: any idle node that is in service can be a spare."""
+    """Stands in for a scheduler on a cluster that has none: any idle node that is neither off nor drained can
+    be a spare.
+    """
 
     job: ClusterJob
     marks: NodeStateFiles

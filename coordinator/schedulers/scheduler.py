@@ -32,7 +32,9 @@ class NodeState:
 
 
 class Scheduler(ABC):
-    """The scheduler of one job. Every call has a deadline, and raises a `CwError` that explains a refusal."""
+    """The interface to the cluster scheduler, such as Slurm, for one job: it gives node states, grants spare
+    nodes and takes nodes back. Every call has a deadline, and raises a `CwError` that explains a refusal.
+    """
 
     @abstractmethod
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
@@ -40,10 +42,10 @@ class Scheduler(ABC):
 
     @abstractmethod
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
-        """Get exactly `count` more nodes for the job.
+        """Acquire exactly `count` spare nodes for the job from the scheduler, and return their names.
 
         :param idle: the cluster's nodes that answer and run none of our jobs, best first.
-        :param plan_only: change nothing, and name the likely nodes.
+        :param plan_only: acquire nothing, and return the nodes that would probably be granted.
         """
 
     @abstractmethod

@@ -1,4 +1,6 @@
-"""Spares for a job in a Slurm allocation: its own idle nodes first, then more from its partition."""
+"""Gets spare nodes for a job in a Slurm allocation: first the allocation's own idle nodes, then further nodes
+from its Slurm partition.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +51,9 @@ class SlurmScheduler(Scheduler):
         self._number = self._job.labels[slurm_allocation.JOB_LABEL]
         self._added: list[str] = []
         self._verified = False
-        """Whether the Slurm allocation has been seen to hold one of the job's nodes, which shows that it is
-        the right one. It is remembered, because the allocation may give up all those nodes later.
+        """Whether the Slurm allocation named in the job's record has been seen to include one of the job's
+        nodes, which shows that the job really runs in it. This is remembered because a recovery may later
+        take all those nodes out of the allocation.
         """
 
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:

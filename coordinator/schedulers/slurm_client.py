@@ -16,20 +16,21 @@ from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
 
 COMMAND_TIMEOUT = timedelta(seconds=15)
-"""The timeout of a Slurm command: a little above Slurm's default MessageTimeout, so that it can report its
-error.
+"""The timeout of a Slurm command. It is a little above Slurm's default MessageTimeout, so that the command
+times out first and reports its own error.
 """
 _INHERITED = ("PATH", "LD_LIBRARY_PATH", "SLURM_CONF", "SLURM_CONF_SERVER")
-"""The only variables that Slurm's commands inherit. Others could filter squeue's output, change what salloc
-asks for, or hold root's secrets.
+"""The only environment variables that are passed on to Slurm's commands. Others could filter squeue's output,
+change what salloc asks for, or hold root's secrets.
 """
 _WATCHDOG = """
 trap '' HUP TERM
 read -r finished || { kill -TERM 0; sleep 1; }
 for try in 1 2 3 4 5 6; do scancel --name="$1" && break; sleep 10; done
 """
-"""A shell script that cancels our Slurm request for spare nodes when this process finishes or dies. Its
-process group holds only itself and salloc.
+"""A shell script that waits until this process has finished asking Slurm for spare nodes, or has died, and
+then cancels that request. If this process died, it first kills salloc, which is the only other member of the
+script's process group.
 """
 WITHOUT_SLURM = (
     "To bypass Slurm, set CW_SNAPSHOT_ASK_SLURM=no and name nodes with `recover --spares` or `migrate --to`."
@@ -99,13 +100,15 @@ def _ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
 
 
 def job(*selection: str) -> SlurmJob:
-    """Return the one job that these options of squeue select."""
+    """Run squeue with the options in `selection`, such as `--jobs=N`, and return the one Slurm job that they
+    select.
+    """
     words = ("squeue", *selection, "--states=all", f"--Format={slurm_output.JOB_FORMAT}")
     return _ask(f"describe the job ({selection[0]})", slurm_output.parse_job, *words)
 
 
 def nodes() -> dict[str, SlurmNode]:
-    """Return all nodes that are in a partition, by name."""
+    """Return, by node name, what sinfo reports about every node that is in any Slurm partition."""
     words = ("sinfo", "--Node", f"--Format={slurm_output.NODE_FORMAT}")
     return _ask("describe its nodes", slurm_output.parse_nodes, *words)
 
@@ -129,9 +132,10 @@ def drain(node: str, reason: str) -> None:
 
 
 def check_expansion(target: SlurmJob) -> None:
-    """Check that Slurm can add nodes to this job.
+    """Check that Slurm can add nodes to this running Slurm job, before any are requested.
 
-    :raises SlurmRefusedError: Slurm would wait for a node or preempt its job, and then not add it.
+    :raises SlurmRefusedError: it can't. Slurm itself would refuse only after it had waited for a free node,
+        or preempted another job to get one.
     """
     if not (target.asked_gres or target.exclusive):
         return
@@ -147,10 +151,10 @@ def check_expansion(target: SlurmJob) -> None:
 
 
 def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timedelta) -> list[str]:
-    """Add nodes to a running job and return them. They are allocated as a second job, which then hands them
-    over.
+    """Add `count` nodes to a running Slurm job, and return their names. Slurm does this in two steps: the
+    nodes are allocated to a second, temporary Slurm job, which then hands them over.
 
-    :param limit: how long that job may wait in the queue.
+    :param limit: how long the temporary job may wait in Slurm's queue.
     """
     check_expansion(target)
     name = f"cw-snapshot-spare-{target.number}-{os.urandom(6).hex()}"
@@ -182,10 +186,11 @@ def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
 
 
 def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[str]]:
-    """Run `scontrol update`. Return the job's nodes afterwards, and scontrol's output.
+    """Run `scontrol update` to add nodes to a Slurm job or remove some. Return the job's nodes afterwards,
+    and scontrol's output.
 
-    Its exit status is not enough: 22.05 tries for a few seconds, says "Job update not available right now",
-    and exits with 0.
+    The caller must check those nodes, since scontrol's exit status can't be trusted: Slurm 22.05 tries for a
+    few seconds, says "Job update not available right now", and exits with 0.
     """
     with tempfile.TemporaryDirectory() as folder:  # scontrol writes slurm_job_N_resize.sh
         done = run(what, "scontrol", "update", *update, cwd=folder)
@@ -194,9 +199,10 @@ def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[s
 
 @contextmanager
 def _cancelled_afterwards(name: str) -> Iterator[int]:
-    """Cancel the Slurm job of this name when the context ends, even if we are killed.
+    """Cancel the Slurm job of this name when the context ends, even if this process is killed: a watchdog
+    process does it.
 
-    Yields the process group in which salloc must run.
+    Yields the watchdog's process group. salloc must run in that group, so that the watchdog can kill it too.
     """
     watchdog = subprocess.Popen(
         ["/bin/sh", "-c", _WATCHDOG, "sh", name],

@@ -1,6 +1,7 @@
-"""Parsers for the output of squeue, sinfo and scontrol. Pure.
+"""Parsers for the output of Slurm's squeue, sinfo and scontrol. Pure.
 
-`--Format=NAME:|` prints a field in full, then a bar (squeue(1)). The one field of free text comes last.
+Fields are requested as `--Format=NAME:|`, which prints each in full, followed by `|` (squeue(1)). The one
+field of free text is requested last, since it may itself contain `|`.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class SlurmJob:
     allocated: str
     """The allocated resources (TRES), such as `cpu=8,mem=1.50G,node=2`."""
     gres: str
-    """The generic resources (GRES) that the Slurm job requested per node, such as `gres:gpu:8`. The three
-    fields after this one hold those per job, per socket and per task.
+    """The generic resources (GRES) that the Slurm job requested per node, such as `gres:gpu:8`. Requests per
+    job, per socket or per task are not included.
     """
     per_job: str
     per_socket: str
@@ -58,10 +59,13 @@ class SlurmJob:
         return [one for one in asked if re.match("gres[:/]", one) and not re.search("[:=]0$", one)]
 
     def expansion_obstacle(self, configuration: Mapping[str, str]) -> str:
-        """Return why Slurm would allocate another node and then refuse to add it, or "" if it would add it.
+        """Return why Slurm would allocate another node for this Slurm job and then refuse to add it to the
+        job, or "" if it would add it.
 
-        select/cons_tres merges no jobs that have a list of GRES (select_p_job_expand). An exclusive job gets
-        that list whenever there are GresTypes, even on nodes without any. The other plugins merge them.
+        Slurm adds nodes by merging a second job into the first. Its node selection plugin select/cons_tres
+        merges no jobs that have generic resources (GRES), such as GPUs (select_p_job_expand); the other
+        plugins do. An exclusive job counts as having them whenever slurm.conf sets GresTypes, even on nodes
+        without any.
         """
         if configuration.get("SelectType") != "select/cons_tres":
             return ""
@@ -77,8 +81,8 @@ class SlurmJob:
         return int(self._totals().get("cpu", 0))
 
     def expansion_options(self) -> list[str]:
-        """Return salloc's options for more nodes like the job's. Slurm requires the same partition
-        and QOS.
+        """Return the options with which salloc requests further nodes for this Slurm job, with the same
+        resources as its present ones. Slurm requires the same partition and QOS for that.
         """
         options = {
             "dependency": f"expand:{self.number}",
@@ -94,8 +98,8 @@ class SlurmJob:
         return [f"--{name}={value}" for name, value in options.items() if value]
 
     def _per_node(self, resource: str) -> int:
-        """Return the job's average of a resource per node (memory in MiB), or 0 if Slurm does not
-        count it.
+        """Return how much of a resource (`cpu`, or `mem` in MiB) the Slurm job has per node on average, or 0
+        if Slurm does not report that resource.
         """
         totals = self._totals()
         return int(totals.get(resource, 0) / max(1, totals.get("node", 1)))
@@ -113,17 +117,20 @@ class SlurmNode:
     """The node's state with its flags, such as `allocated+drain`."""
     reason: str
     tiers: dict[str, int] = field(default_factory=dict)
-    """The PriorityTier of each of its partitions."""
+    """By partition name, the PriorityTier of each Slurm partition that the node is in. Jobs of a higher tier
+    may preempt those of a lower one.
+    """
 
     def has(self, *flags: str) -> bool:
         return any(flag in flags for flag in re.findall(r"\w+", self.state))
 
     @property
     def out_of_service(self) -> bool:
-        """Return whether Slurm wants no job on the node.
+        """Return whether Slurm has taken the node out of service: it is down, drained or failing.
 
-        No state proves that a node is off: DOWN says that slurmd is silent, and POWERED_DOWN that
-        SuspendTimeout has passed, whatever SuspendProgram did (slurm.conf(5)).
+        That does not prove that the node is powered off, and no Slurm state does. DOWN says only that slurmd
+        does not answer, and POWERED_DOWN only that SuspendTimeout has passed, whatever SuspendProgram did
+        (slurm.conf(5)).
         """
         return self.has("down", "drain", "fail")
 

@@ -1,6 +1,7 @@
-"""The check at a job's start that its Slurm allocation has the job's nodes to itself.
+"""The check at a job's start that no other Slurm job shares its nodes.
 
-The ranks of a job on several nodes run below the agents, outside Slurm's cgroups.
+The ranks of a job on several nodes are started by the agents, outside Slurm's cgroups, so nothing would keep
+them from using other Slurm jobs' CPUs, memory and GPUs.
 """
 
 from __future__ import annotations

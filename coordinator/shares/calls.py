@@ -14,8 +14,9 @@ from cw_snapshot.coordinator.shares.slots import SlotCounter, SlotLimit
 EACH, TOTAL = 64, 512
 _KINDS = {"operate": "operations", "end": "stops"}
 _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
-"""The gRPC methods, and the kinds of question of the method `Ask`, that an agent serves without any limit for
-each owner. They are short, and a node that refused them would seem dead.
+"""The names of the calls to an agent that don't count against an owner's limit on concurrent calls: gRPC
+methods, and topics of the general-purpose method `Ask`. They are short, and a node that refused them would
+seem dead.
 """
 
 
@@ -27,10 +28,11 @@ class CallLimiter:
 
     @contextmanager
     def counting(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:
-        """Count a call while it lasts, unless it is root's.
+        """A context that counts a call to the agent against its owner's limit on concurrent calls. Root's
+        calls are not counted.
 
-        :param call: the method's name, or the topic of a question.
-        :raises LimitError: its owner has too many of that kind.
+        :param call: the gRPC method's name or, for the general-purpose method `Ask`, the topic asked about.
+        :raises LimitError: the owner already has too many calls of that kind in progress.
         """
         uid = caller_context.ordinary_uid(caller)
         owner = caller.get("owner", ROOT) if uid is None else of_uid(uid)

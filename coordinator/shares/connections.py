@@ -30,8 +30,9 @@ QUEUED = SlotLimit("queued connections of a caller", 256, 1024, "start fewer at 
 OPENING = SlotLimit("requests of a caller that are being read", 16, 128)
 REQUEST_SECONDS = 30.0
 _CHANNEL = "CW_AGENT_SLOTS_FD"
-"""The environment variable that names a descriptor to the agent. Over it, the process that serves a
-connection asks to be counted against the limit for its kind of request.
+"""The environment variable that gives the process serving a client's connection the descriptor of a socket to
+the agent. Over that socket, the process asks the agent to count it against the limit on concurrent requests
+of its kind, such as `take`.
 """
 _MESSAGE = 4096
 
@@ -42,10 +43,14 @@ class SocketLimits:
 
     kinds: Mapping[str, SlotLimit]
     refusal: Callable[[LimitError], Sequence[bytes]]
-    """Builds the packets that tell a client that it has hit a limit, whatever its request was."""
+    """A function that turns a `LimitError` into the packets to send to the refused client. They must make
+    sense for any request, since the agent has not read the request.
+    """
     rate: RateLimiter | None = None
     container: SlotLimit | None = None
-    """The limit on all connections of one container together."""
+    """The limit on how many connections one container may have to this agent socket at once, whatever their
+    requests; None for no such limit.
+    """
 
 
 def request_timeout_error() -> LimitError:
@@ -54,12 +59,12 @@ def request_timeout_error() -> LimitError:
 
 
 def claim_slot(kind: str, owner: str | None = None) -> None:
-    """Ask the agent for a slot: one of the limited places for concurrent requests of this kind. Call it once,
-    in the process that serves a connection.
+    """Ask the agent for a slot: one of the limited places for concurrent requests of this kind, such as
+    `take`. Call it once, in the process that the agent has started to serve a client's connection.
 
-    The slot is held until the process that the agent started ends.
+    The slot is held until that process ends.
 
-    :param owner: the owner against whose limit it counts; None for the connected caller.
+    :param owner: the owner against whose limit it counts; None for the connected client.
     :raises LimitError: no slot is free.
     """
     if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
@@ -71,10 +76,11 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
 
 
 def caller_of(pid: int, uid: int) -> str:
-    """Return the key under which a connection is counted before its request has been read.
+    """Return a string that identifies the user or container behind a connection to the agent. The connection
+    counts against that caller's limits until its request has been read.
 
-    One user must not be able to pose as many: a user namespace gives a user thousands of uids (subuid(5)),
-    and a delegated cgroup any number of cgroups.
+    The uid or cgroup alone would let one user pose as many and so evade the limits: a user namespace gives a
+    user thousands of uids (subuid(5)), and a delegated cgroup any number of cgroups.
     """
     if not pid:
         return "out of sight"
@@ -120,7 +126,9 @@ class ConnectionServer:
         self._ready: list[_ClientConnection] = []
 
     def serve(self, listener: socket.socket) -> None:
-        """Serve connections for ever. Their processes are children of the calling thread."""
+        """Accept connections for ever, and start a process to serve each. These processes are children of the
+        calling thread.
+        """
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:
             deadline = next(iter(self._silent.values()), None)

@@ -1,7 +1,8 @@
-"""One memory budget for the buffers of all takes on a machine, which are separate processes.
+"""Divides one memory budget among the buffers of all takes on a machine, which are separate processes.
 
-Each take keeps a locked file beside the work folders in /dev/shm, with its owner and the bytes that it
-claims. The lock dies with the take. There is no common lock, so a take that hangs holds up no other.
+Each take keeps a file in /dev/shm that names its owner and the bytes that it claims. It holds a lock on that
+file, so other takes can tell when it has died and ignore its claim. There is no common lock, so a take that
+hangs holds up no other.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from pathlib import Path
 
 _PREFIX = "memory."
 _NUMBER = 8
-"""The length in bytes of the field at the start of a take's claim file that says how much buffer memory it
-claims. The take's owner and memory budgets follow as JSON, and never change.
+"""The length in bytes of the integer that says how much buffer memory a take claims. It starts the file in
+/dev/shm through which the take tells other takes of its claim. The take's owner and memory budgets follow as
+JSON, and never change.
 """
 
 
@@ -35,10 +37,12 @@ class MemoryClaim:
 
 
 def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryClaim]) -> int:
-    """Return how many bytes of buffers one take may use.
+    """Return how many bytes of buffer memory one take may use, given the claims of the other takes on the
+    machine.
 
-    A budget is split evenly among owners, and an owner's part among their takes. Memory that others still
-    claim beyond their part is granted only once they release it.
+    Each memory budget (the machine's, and each cgroup's) is split evenly among owners, and an owner's share
+    among that owner's takes. The tightest budget decides. Memory that other takes still claim beyond their
+    share is granted only once they release it.
     """
 
     def within(place: str) -> int:

@@ -11,10 +11,11 @@ from cw_snapshot.errors import LimitError
 def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
     """Check, before a start or restore, that the owner may run one more job on this node.
 
-    Jobs that start at the same moment don't count each other. Root has no limit, and Kubernetes limits pods.
+    Jobs that start at the same moment don't see each other, and may together exceed the limit. Root has no
+    limit, and pods are left to Kubernetes' own limits.
 
-    :param job: the new job's id, if other trees of it may run here already.
-    :raises LimitError: the owner has `user_jobs` jobs.
+    :param job: the new job's id, so that trees of it that already run here are not counted.
+    :raises LimitError: the owner already runs as many jobs as the setting `user_jobs` allows.
     """
     if owner == ROOT or not owner.startswith("uid:"):
         return

@@ -14,8 +14,8 @@ _MINUTE = 60.0
 
 @dataclass(frozen=True, slots=True)
 class SlotLimit:
-    """A limit on how many connections or calls of one kind an agent serves at once; each holds one slot. An
-    owner who holds none always gets one.
+    """A limit on how many connections or calls of one kind an agent serves at once, for each owner and in
+    total. An owner who has none in progress is always allowed one, even if the total is reached.
     """
 
     name: str
@@ -57,12 +57,16 @@ class SlotCounter:
 
 
 class RateLimiter:
-    """A token bucket for each owner, which holds one minute's requests. Not thread-safe."""
+    """Limits how many requests each owner may send to the agent per minute, with a token bucket for each
+    owner that allows a burst of one minute's requests. Not thread-safe.
+    """
 
     def __init__(self, name: str, per_minute: int) -> None:
         self._name, self._per_minute = name, per_minute
         self._buckets: dict[str, tuple[float, float]] = {}
-        """Each owner's tokens, and when they were counted; the oldest first."""
+        """By owner, how many more requests the owner may send at once, and the time at which that number was
+        computed. The owner whose last request is oldest comes first.
+        """
 
     def count(self, owner: str, now: float) -> None:
         """Count one request of an owner.

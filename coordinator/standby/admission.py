@@ -99,10 +99,11 @@ def findings_of(caller: StandbyClient, standbys: Sequence[Standby]) -> list[Find
 
 
 def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
-    """Refuse a job id under which only other owners have snapshots. The restore checks the owner again.
+    """Refuse a container's job id if the repository's snapshots under that id all belong to other owners. The
+    restore checks the snapshot's owner again.
 
-    :raises ContainerJobIdTakenError: the id's snapshots are all other owners', and the id does not begin with
-        the prefix of this container's owner.
+    :raises ContainerJobIdTakenError: they all do, and the id does not begin with the name of this container's
+        owner and a dot.
     """
     job, owner = caller.job, caller.container.owner
     if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:

@@ -23,8 +23,8 @@ from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedE
 
 
 def _serve(caller: StandbyClient) -> None:
-    """Dispatch a request. Handlers are imported lazily, since the container can't exit before `ended` is
-    answered.
+    """Pass a standby's request to its handler. Handlers are imported only when needed, to answer quickly: a
+    container whose job has exited can't exit itself before its `ended` request is answered.
     """
     try:
         claim_slot(caller.request.kind, caller.container.owner)

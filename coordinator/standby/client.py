@@ -56,7 +56,9 @@ class StandbyClient:
         self.records, self.standbys = JobRecords(settings.state_dir), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
-        """The job records in the state directory that include the record of this standby's tree."""
+        """The folder of job records that holds the record of this standby's tree: that of single-node jobs
+        or, if the job has several containers, that of the trees with this tree's number.
+        """
 
     def log(self, text: str) -> None:
         """Write to the container's log."""
@@ -74,8 +76,8 @@ class StandbyClient:
 
     @cached_property
     def findings(self) -> list[dict[str, Any]]:
-        """Return the preflight findings for a fresh start in this container, in the form that
-        records store.
+        """Return the preflight findings for starting the job from the beginning in this container, as the
+        JSON objects that a job's record stores.
         """
         gpu, environment = self.request.gpu, self.environment
         added = for_snapshots(self.job, self.request.tree, environment) if gpu else {}

@@ -12,10 +12,11 @@ from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
 
 
 def may_claim(container: Container, job: str) -> bool:
-    """Return whether a container may claim an unused job id.
+    """Return whether a container may use a job id that no job has had yet.
 
-    In a sandbox that an ordinary user started, the id must begin with that user's prefix or end in the Slurm
-    job's number. All other containers were started by root, and need only avoid other owners' prefixes.
+    An id that begins with a user's name or uid and a dot belongs to that user. A container that an ordinary
+    user started without root must use such an id, or one that ends in the number of the Slurm job that it
+    runs in. All other containers were started by root, and need only avoid ids that belong to other users.
     """
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True

@@ -1,6 +1,8 @@
-"""Handles a standby's `begin` request: restore its job, or let it start from the beginning.
+"""Handles a standby's `begin` request, sent when its container starts: restore the job from a snapshot, or
+let it start from the beginning.
 
-The standby of tree 0 decides for all. Each other one waits until its tree is restored or it is told to start.
+If the job has several containers, the standby of tree 0 decides which. Each other standby waits until its
+tree is restored or it is told to start.
 """
 
 from __future__ import annotations

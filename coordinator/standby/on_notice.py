@@ -22,9 +22,10 @@ _PASS_AGAIN = timedelta(seconds=2)
 
 
 def handle_notice(caller: StandbyClient) -> None:
-    """Take and stop the job. Return when it has ended or can't be saved.
+    """Handle a preemption notice that a standby has received: take its job and stop it. Return when the job
+    has ended, or when it is clear that no snapshot can be made.
 
-    The standby repeats its request until it receives `done`.
+    The standby repeats its request until it receives the reply `done`.
     """
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
@@ -60,8 +61,9 @@ def _take(caller: StandbyClient) -> None:
 
 
 def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
-    """Forward a preemption notice to the standby of the job's first tree, and wait for the take that it
-    starts. All containers may get a notice, but only that one takes the job.
+    """Forward a preemption notice to the standby of the job's tree 0, and wait until the resulting take has
+    stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
+    0's standby starts a take.
     """
     deadline, passed = time.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
     while _runs(caller):
@@ -75,8 +77,8 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
 
 
 def _forward_notice(caller: StandbyClient, *, first: bool) -> bool:
-    """Try to forward the notice to the standby of tree 0, and return whether that worked. Its agent may be
-    down.
+    """Try to forward a preemption notice to the standby of the job's tree 0, and return whether that worked.
+    It fails if the agent on that tree's node is down.
     """
     from cw_snapshot.coordinator.standby.peers import forward_notice  # gRPC is slow to import
 

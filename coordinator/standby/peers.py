@@ -35,9 +35,10 @@ def _responding(answers: Mapping[str, wire.NodeFacts | CwError]) -> dict[str, wi
 
 
 def find_remote_standbys(caller: StandbyClient, silence: SilentNodes) -> tuple[list[Standby], list[str]]:
-    """Return the job's standbys on other nodes, and the nodes that count as dead.
+    """Return the job's waiting standbys on other nodes, and the unreachable nodes that count as dead.
 
-    :raises ClusterJobRunsError, NodesMayRunJobError: it still runs somewhere, or may.
+    :raises ClusterJobRunsError: the job still runs on some node.
+    :raises NodesMayRunJobError: it may still run on an unreachable node.
     """
     cluster = _cluster(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
@@ -70,7 +71,9 @@ def _hosts(caller: StandbyClient) -> set[str]:
 
 
 def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:
-    """Tell the other standbys to start, or why the job won't run."""
+    """Send the decision of tree 0's standby to the job's other standbys: to start the job from the beginning,
+    or the error that keeps it from running.
+    """
     with _cluster(caller).connect([one.node for one in others]) as clients:
         answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, decision) for s in others}))
 

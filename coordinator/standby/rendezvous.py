@@ -1,7 +1,9 @@
-"""Decides whether all containers of a job have arrived. Pure.
+"""Decides whether all containers of a job have a waiting standby, so that the job can be started or restored.
+Pure.
 
-Invariant: of two standbys that ask for tree 0 at once, at most one goes on. Each is announced before it
-looks, so at least one sees the other, and whoever sees a rival steps back.
+Invariant: if two standbys both ask to run the job's tree 0, at most one proceeds. Each registers itself
+before it lists the others, so at least one sees the other, and a standby that sees a rival withdraws and
+tries again later.
 """
 
 from __future__ import annotations

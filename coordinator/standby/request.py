@@ -14,7 +14,9 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
 MAX_MESSAGE_BYTES = 16384
-"""The largest message, in bytes (standby_c/standby.h)."""
+"""The size in bytes of the largest message between a cw-standby and the agent. It must match
+standby_c/standby.h.
+"""
 _HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
 _MAX_TREES = 4096
@@ -27,8 +29,11 @@ class StandbyRequest:
 
     kind: str
     number: int
-    """For `begin`, the descriptor of the socket that links the standby to a restored job's cw-init. For
-    `notice`, the seconds since the signal. For `ended`, the job's wait(2) status.
+    """The request's numeric argument, whose meaning depends on the kind of request:
+
+    - `begin`: the standby's descriptor of the socket that will link it to a restored job's cw-init.
+    - `notice`: the seconds since the standby got the preemption signal.
+    - `ended`: the job's wait(2) status.
     """
     job: str
     tree: int

@@ -1,4 +1,6 @@
-"""The folder that containers mount: cw-standby, the libraries for GPU jobs, and the agent's socket."""
+"""Sets up the host folder that containers mount, which holds cw-standby, our libraries for GPU jobs, and the
+socket on which the agent serves standbys.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +34,10 @@ LIMITS = SocketLimits(
 
 
 def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
-    """Install cw-standby and our libraries in the folder, and serve its socket until this process exits.
+    """Install cw-standby and our libraries for GPU jobs in the folder that containers mount, and serve
+    standbys' requests on a socket there until this process exits.
 
-    :raises CwError: no repository is named, or the folder can't be used.
+    :raises CwError: the settings name no repository, or the folder can't be used.
     """
     repository_url(settings)
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
@@ -56,8 +59,8 @@ def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:
 
 
 def _install(source: Path, target: Path) -> None:
-    """Install a file by renaming, unless the target is equal already. Running standbys have the target
-    mapped.
+    """Copy an executable to `target`, unless that already has the same contents. The copy is renamed into
+    place rather than overwriting `target`, which running standbys have mapped into memory.
     """
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return

@@ -10,10 +10,12 @@ from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 
 @dataclass(slots=True)
 class SilentNodes:
-    """Tracks for how long unreachable nodes have shown no sign of life, to decide when they count as dead.
+    """Tracks for how long unreachable nodes have shown no sign of life, to decide when a standby may count
+    them as dead and restore its job.
 
-    The scheduler's restart of the job is taken as proof that a completely silent node is dead. It is no proof
-    for a node that still responds to a probe.
+    A waiting standby means that the scheduler has restarted the job's containers. That is accepted as proof
+    of death for a node that does not react at all, but not for one that still reacts to a connection to its
+    agent's port.
 
     :param patience: for how many seconds a node must show no sign of life.
     """

@@ -46,9 +46,10 @@ class PolicyFileOpenError(CwError):
 def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     """Read and check a policy file.
 
-    :param obeyed: the policy will be executed.
+    :param obeyed: the caller will act on the file and run its hooks, so only root or this user may be able to
+        write it.
     :raises PolicyFileError: lists all errors.
-    :raises PolicyFileOpenError: other users could have written a policy that will be executed.
+    :raises PolicyFileOpenError: `obeyed` is set, and other users could have written the file.
     """
     try:
         if obeyed and is_foreign(check_parents(path).stat()):  # before a stranger's FIFO can block us
@@ -162,10 +163,11 @@ def _format_error(path: Path, line: int | None, place: KeyPath, what: str) -> st
 
 
 def _locate(root: yaml.Node | None, place: KeyPath) -> tuple[int, list[int | str]]:
-    """Return the line of a field, or of its parent if it is missing, and the field's path as the file spells
-    it.
+    """Return the line number of a field in the policy file, or of its parent if the field is missing, and the
+    list of YAML keys that leads to it.
 
-    pydantic's own path also names the alternatives that it tried.
+    `place`, the path in pydantic's error, is not fit for users: it also names the union members that pydantic
+    tried.
     """
     if root is None:
         return 1, [*place]

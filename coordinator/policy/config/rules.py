@@ -35,8 +35,8 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 T = TypeVar("T")
 
 _TIMEOUT = timedelta(hours=6)
-"""The default time limit of a take. It is long because a large first snapshot over a slow link takes hours,
-and would have to start over.
+"""The default time limit of a take that a policy starts. It is long because a large first snapshot over a
+slow link takes hours, and a take that times out has to start over.
 """
 _GRACE = timedelta(minutes=5)
 
@@ -58,7 +58,9 @@ class RunningJob:
     hosts: tuple[str, ...] = ()
     """The node of each tree, if the job was started on nodes of a cluster."""
     pod: PodInfo | None = None
-    """The job's first pod, as the Kubernetes API server describes it; None until it has answered."""
+    """The job's first Kubernetes pod, as the API server describes it. None outside Kubernetes, and until the
+    server has answered.
+    """
     notices: frozenset[str] = frozenset()
     """The Kubernetes triggers for a take that apply now: `on_eviction` if the job's pod is being deleted,
     `on_drain` if its node is being drained.
@@ -90,13 +92,15 @@ class JobRules:
     timeout: timedelta
     max_pause: timedelta | None
     carry_size: int | None
-    """How many bytes of the large files that the job writes a take may copy in the pause. None leaves that to
-    the global setting `carry_size`.
+    """The most bytes of large files, written by the job, that a take may copy while the job is paused, to
+    store them in the snapshot. None leaves that limit to the global setting `carry_size`.
     """
     gpu: bool
     retention: RetentionConfig | None
     zone: str
-    """The time zone in which the days of the retention rules start."""
+    """The time zone that decides where a day, week or month begins, for rules such as "keep one snapshot a
+    day".
+    """
     verify: VerifyConfig | None
     drill: DrillConfig | None
     hooks: HooksConfig
@@ -115,14 +119,18 @@ class JobRules:
 
 @dataclass(frozen=True, slots=True)
 class TakeTimes:
-    """The median pause and time until durable of a job's latest takes, in seconds."""
+    """Two medians over a job's latest takes, in seconds: how long the job was paused, and how long the take
+    needed until its snapshot was durable.
+    """
 
     pause: float | None = None
     durable: float = 0.0
 
 
 def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
-    """Return the rules of each policy, in the order of the file."""
+    """Return each policy's rules (its fields, filled in from the file's `defaults`) by policy name, in the
+    order of the policy file.
+    """
     return {policy.name: _rules(policy.name, policy, document.defaults) for policy in document.policies}
 
 
@@ -163,8 +171,8 @@ def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
 
 
 def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolicy:
-    """Convert a policy's `retention` section to the repository's rules. Without rules, every
-    snapshot stays.
+    """Convert a policy's `retention` section, which says which snapshots to keep, to the form that the
+    repository code takes. Without that section, every snapshot is kept.
     """
     if given is None:
         return RetentionPolicy()
@@ -214,10 +222,11 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
 
 
 def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[str, JobRules]:
-    """Return the rules for each selected job, from the first policy in the file that selects it.
+    """Return, by job id, the rules of the first policy in the file that selects the job.
 
-    While a selector can't be decided because the job's pod is unknown, the job gets no rules: a later
-    policy's retention could delete its snapshots.
+    A job gets no rules while a policy's selector depends on its pod and Kubernetes has not described that pod
+    yet. Falling through to a later policy would be unsafe: that policy's retention could delete the job's
+    snapshots.
     """
     rules = rules_of(document)
     found = {}
@@ -232,8 +241,8 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
 
 
 def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:
-    """Return the interval between takes that costs a job the least time in pauses and lost work; None unless
-    its policy's schedule is `optimal`.
+    """Return the interval between takes that costs a job the least time in pauses and in work lost to
+    failures. Return None unless the job's policy asks for a computed interval (`schedule: optimal`).
     """
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
@@ -249,7 +258,9 @@ def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> I
 
 
 def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTiming:
-    """Compute when a job is taken, from its rules and the times of its earlier takes."""
+    """Return a job's schedule of takes: its interval or cron times, and the events that trigger a take. A
+    computed interval depends on `measured`, the durations of the job's earlier takes.
+    """
     if rules.paused:
         return JobTiming()
     schedule, chosen = rules.schedule, optimal_interval(rules, job, measured)

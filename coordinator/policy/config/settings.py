@@ -1,4 +1,4 @@
-"""The settings that a policy runs with."""
+"""Combines cw-snapshot's global settings with the repository that a policy file names."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from cw_snapshot.errors import UsageError
 
 
 def settings_of(document: PolicyDocument, settings: Settings) -> Settings:
-    """Return the settings, with the repository replaced by the one that the policy file names.
+    """Return cw-snapshot's global settings, with the repository replaced by the policy file's if it names
+    one.
 
-    :raises UsageError: neither names a repository.
+    :raises UsageError: neither the settings nor the policy file name a repository.
     """
     if document.store is not None:
         settings = replace(settings, repository=repository_address(document.store.url))

@@ -1,4 +1,6 @@
-"""How a policy file applies to the running jobs: next runs, the chosen interval, retention."""
+"""Computes the report of `policy explain`: for each running job, when it will be taken next, why at that
+interval, and which of its snapshots will be kept.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +36,8 @@ from cw_snapshot.storage.catalog.retention import RetentionDecision
 
 RUNS = 10
 INTERVALS = (300, 600, 1200, 1800, 3600, 7200, 14400, 28800)
-"""The intervals between takes, in seconds, for which `policy explain` shows how much time a job
-would lose.
+"""The intervals between takes, in seconds, for which `policy explain` shows how much of a job's time would be
+lost to pauses and to repeating work after failures.
 """
 
 
@@ -56,8 +58,8 @@ class PolicyExplanation:
     paused: bool = False
     runs: list[PlannedRun] = field(default_factory=list)
     interval: IntervalChoice | None = None
-    """The computed interval between takes and the reason for it; None unless the policy's schedule is
-    `optimal`.
+    """The interval between takes that was computed for the job, and the reason for it. None unless the policy
+    asks for a computed interval (`schedule: optimal`).
     """
     costs: list[dict[str, float]] = field(default_factory=list)
     """For each of several intervals between takes, in seconds: the fractions of the job's time lost to
@@ -103,10 +105,11 @@ def explain(
     now: Instant,
     state_store: HealingStateStore | None = None,
 ) -> list[PolicyExplanation]:
-    """Explain what the policy file will do with each job.
+    """Return, for each job, what the policy file will do with it: its next takes, their cost, and which
+    snapshots will be kept.
 
-    :param job_state: loads the runner's saved state of a job.
-    :param repository: None leaves retention out.
+    :param job_state: loads the policy runner's saved state of a job.
+    :param repository: holds the jobs' snapshots; with None, the result does not say which will be kept.
     """
     rules = assign_rules(document, jobs)
     found = [

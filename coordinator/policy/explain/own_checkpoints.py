@@ -1,7 +1,7 @@
-"""Computes when checkpoints that a job writes itself would cost less than snapshots. Pure.
+"""Computes when checkpoints that a job's training code writes would cost less time than our snapshots. Pure.
 
-They hold only weights and optimizer state, but we assume that the job waits until they are written. Neither
-side is charged for restarting.
+Such checkpoints hold only weights and optimizer state, but we assume that the job waits until they are
+written. The time to restart after a failure is left out for both.
 """
 
 from __future__ import annotations
@@ -40,9 +40,11 @@ class CheckpointComparison:
 def compare_with_checkpoints(
     wanted: OptimalInterval, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
 ) -> CheckpointComparison:
-    """Find the checkpoint duration at which a job's own checkpoints cost as much as its snapshots.
+    """Find how long a checkpoint written by the job's training code may take, to cost the job as much time as
+    our snapshots do.
 
-    Times are in seconds. The checkpoints get their own best interval within the bounds of `wanted`.
+    Times are in seconds. Such checkpoints are assumed to be written at the interval that is best for them,
+    within the policy's shortest and longest interval (`wanted`).
     """
     ours = _lost_fraction(pause, interval, durable, mtbf)
     least, most = wanted.least.total_seconds(), wanted.most.total_seconds()

@@ -25,10 +25,11 @@ class NoMatplotlibError(CwError):
 
 
 def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
-    """Plot the fraction of time that each job loses against the snapshot interval.
+    """Plot the fraction of each job's time that is lost to pauses and repeated work, against the interval
+    between takes.
 
-    :param target: its suffix selects the format: png, svg, pdf.
-    :param jobs: pause and mean time between failures of each, in seconds.
+    :param target: the image file to write. Its suffix selects the format: png, svg, pdf.
+    :param jobs: by job id, the pause of a take and the mean time between failures, in seconds.
     :raises NoMatplotlibError: matplotlib is not installed.
     """
     try:

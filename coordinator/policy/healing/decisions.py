@@ -1,8 +1,10 @@
 """Decides whether a policy may recover or migrate a job now. Pure; times are on the monotonic clock.
 
-Invariant: the caller records an attempt, and saves the state, before it begins. So whatever the sensors say,
-whichever attempts fail and however often the runner dies, no hour has more than `per_hour` migrations of a
-job, and no more than `tries` recoveries follow each other without a healthy stretch between them.
+Invariant: the caller saves each attempt to disk before beginning it. So the policy's two limits hold
+whichever attempts fail, whatever the health checks report, and however often the runner dies:
+
+- A job has at most `per_hour` migrations in any hour.
+- It has at most `tries` recoveries in a row, unless it stays up for a while between them.
 """
 
 from __future__ import annotations
@@ -34,9 +36,11 @@ class HealingState:
     recovering: bool = False
     """Whether a recovery has begun and the job has not run on all its nodes since."""
     moves: list[float] = field(default_factory=list)
-    """The times of the latest migration attempts, oldest first."""
+    """When the job's latest automatic migrations were attempted, on the monotonic clock, oldest first. They
+    count against the policy's limit per hour.
+    """
     left: dict[str, float] = field(default_factory=dict)
-    """When the job left each unhealthy node."""
+    """By node name, when the job was moved off that node because it was unhealthy, on the monotonic clock."""
     slow_trees: dict[str, float] = field(default_factory=dict)
     """By tree number, when that tree was last migrated because it slowed the job down, on the monotonic
     clock.
@@ -55,11 +59,15 @@ class HealingState:
 
     @property
     def unfinished(self) -> bool:
-        """Return whether a recovery or migration of ours is unfinished, and may be why the job is down."""
+        """Return whether an automatic recovery or migration of the job is unfinished, and may be why the job
+        is down.
+        """
         return self.recovering or self.moving
 
     def shifted(self, seconds: float) -> HealingState:
-        """Return the state with all times shifted, to convert them to the monotonic clock of another boot."""
+        """Return this history of a job's recoveries and migrations with `seconds` added to every timestamp.
+        That converts them after a reboot, which resets the monotonic clock.
+        """
         return replace(
             self,
             watched_at=self.watched_at + seconds,
@@ -82,8 +90,8 @@ class Blocker:
 
 
 def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig, now: float) -> HealingState:
-    """Record that all trees of the job run. If the last recovery attempt was at least the policy's
-    `reset_after` ago, reset the count of attempts.
+    """Return a job's history of recoveries, updated to say that all its trees run. The count of recovery
+    attempts goes back to 0 if the last one is older than the policy's period `reset_after`.
     """
     tries = state.tries if now - state.tried_at < rules.reset_after.total_seconds() else 0
     return refresh_watch(replace(state, watched=incarnation, recovering=False, tries=tries), now)
@@ -109,8 +117,8 @@ def recovery_blocker(
 
 
 def reserves_nodes(state: HealingState, now: float) -> bool:
-    """Return whether a recovery may still need the job's nodes, which look idle once its ranks have
-    crashed.
+    """Return whether a job's nodes must be kept free, because the job may yet be recovered on them. Once its
+    ranks have crashed the nodes look idle, and could be chosen as spares for another job.
     """
     return (state.watched is not None or state.unfinished) and now - state.watched_at <= HOUR + _REFRESH
 

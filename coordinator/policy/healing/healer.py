@@ -1,7 +1,8 @@
-"""The part of the policy runner that recovers and migrates jobs: it keeps one supervisor for each.
+"""The part of the policy runner that watches jobs, and recovers or migrates them automatically.
 
-It reads the jobs' records instead of the runner's list of jobs, which waits for dead nodes and drops a job
-once its surviving ranks crash. Each job has its own loops, so no take, sensor or other job delays a recovery.
+It finds the jobs by reading their records in the state directory. The runner's own list of jobs would not do:
+building it waits for dead nodes, and it drops a job once its surviving ranks crash. Each job has its own
+asyncio loops, so no take, health check or other job delays a recovery.
 """
 
 from __future__ import annotations
@@ -33,20 +34,22 @@ _AFTER_ERROR = timedelta(seconds=5)
 
 
 class Healer:
-    """Starts and stops a `JobSupervisor` for each job whose policy recovers or migrates it."""
+    """Watches each job whose policy asks for automatic recovery or migration: starts the job's monitoring
+    loops, and ends them when no such policy selects it any more.
+    """
 
     def __init__(self, settings: Settings, shared: HealingContext) -> None:
         self._settings, self._shared = settings, shared
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
-        """The jobs that are no longer monitored for automatic recovery or migration, although their saved
-        state may still say so. None until the saved states have been read.
+        """The ids of the jobs that are no longer watched for node loss, but whose file in the state directory
+        may still say that they are, and must be corrected. None until those files have been read.
         """
         self._tasks: set[asyncio.Task[None]] = set()
         self._read_at: dict[str, float] = {}
 
     def set_policy(self, document: PolicyDocument, executor: CommandTaskExecutor) -> None:
-        """Apply this policy file from now on."""
+        """Use this policy file from now on to decide which jobs are recovered or migrated automatically."""
         self._policy = document, executor
 
     def healed_at(self, job: RunningJob) -> float | None:

@@ -38,7 +38,9 @@ _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
 of the job's nodes are checked again on new connections.
 """
 _XID_LISTEN_MARGIN = timedelta(minutes=5)
-"""How long agents keep listening for GPU errors (Xids) after the runner's next health check is due."""
+"""How long an agent keeps listening for NVIDIA's GPU error events (Xids) beyond the time at which the policy
+runner's next health query is due, so that none is missed if that query is late.
+"""
 _SPARE_READINGS = 5
 """How many times the NIC and GPU sensors of spare nodes are read within the period over which a policy counts
 errors (`migrate.window`).
@@ -56,7 +58,7 @@ class Liveness:
     ended: bool = False
     """The job was stopped, has finished, or has failed while all its nodes were healthy."""
     failed: bool = False
-    """The job has ended with an error or a signal, and nobody has stopped it."""
+    """Whether the job has ended with an error or a signal, without a user having asked to stop it."""
     lost: Sequence[str] = ()
 
 
@@ -84,7 +86,9 @@ class HealthChecker:
         self._clients: dict[str, AgentClient] = {}
         self._watch: tuple[object, StragglerMonitor] | None = None
         self._has_gpus = False
-        """Whether the job's nodes have GPUs. If so, a node without a working NVML can't be a spare."""
+        """Whether the job's nodes have GPUs. If so, a node whose GPUs can't be queried through NVIDIA's
+        management library (NVML) can't be a spare.
+        """
 
     def _cluster(self) -> Cluster:
         if self._settings.cluster is None:
@@ -122,9 +126,10 @@ class HealthChecker:
         return found
 
     def _stopped_by_take(self, job: ClusterJob) -> bool:
-        """Return whether `take --stop` has ended the job.
+        """Return whether this machine's records show that `take --stop` has ended the job.
 
-        After a preemption, the node may be gone before we have seen the job end.
+        A preempted node may vanish right after that take, before the runner has seen the job end. That must
+        not count as a node loss.
         """
         return not job.leaving and any(
             (record.get("kind"), record.get("job")) == ("take", job.id)
@@ -169,7 +174,8 @@ class HealthChecker:
         """Return the health issues of the job's nodes or of spares, from their NIC and GPU sensors and from
         whether the scheduler drains them.
 
-        :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
+        :param failed: the job has failed. A GPU that needs a reset is then taken for the cause, and reported
+            as a fatal issue.
         """
         found = HealthReport()
         for node, answer in self._read_sensors(nodes, rules, listen=job.nodes).items():
@@ -222,8 +228,8 @@ class HealthChecker:
             return ask_all({node: partial(read, client) for node, client in clients.items()})
 
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
-        """Read the sensors of spare nodes now and then: error counters need an earlier reading to compare
-        with.
+        """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.
+        When a spare is needed, its recent errors can be told only by comparing with an earlier reading.
         """
         old = time.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
@@ -249,9 +255,10 @@ class HealthChecker:
     def choose_spares(
         self, job: ClusterJob, count: int, healthy: Sequence[str], *, named: bool
     ) -> tuple[list[str], dict[str, str]]:
-        """Choose up to `count` spares that the scheduler would grant, without acquiring them.
+        """Choose up to `count` spare nodes that the scheduler would grant, without acquiring them. Return
+        them, and by node name the reason why others were rejected.
 
-        Also returns why each rejected node is unfit, if the policy has `named` them.
+        :param named: the policy lists its spares by name. Otherwise no reasons are returned.
         """
         scheduler = scheduler_of(job, self._settings)
         if named and healthy:
@@ -270,8 +277,8 @@ class HealthChecker:
         return [], {}
 
     def check_spares(self, job: ClusterJob, named: Sequence[str]) -> list[str]:
-        """Return the configuration errors that would otherwise show only when a spare is needed. Asks no
-        node.
+        """Return a message for each spare that the policy names and the cluster file lacks. Such a mistake
+        would otherwise show only when a spare is needed. Asks no node.
         """
         known = self.nodes()
         scheduler_of(job, self._settings)

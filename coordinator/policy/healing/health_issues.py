@@ -80,13 +80,13 @@ class GpuReading(BaseModel):
     ecc_errors: int = 0
     """How many corrected ECC errors the GPU had within the policy's recent period (`migrate.window`)."""
     temperature: int = 0
-    """The lowest of the last three temperature readings, in °C."""
+    """The lowest of the GPU's last three temperature readings, in °C, so that a brief peak does not count."""
     no_temperature: bool = False
     slowdown: int = 0
     """The temperature in °C at which the GPU throttles itself; 0 if unknown."""
     action: int = 0
     xids: list[int] = []
-    """The Xid error codes of the last hour."""
+    """The error codes (Xids) that NVIDIA's driver has reported for this GPU in the last hour."""
 
 
 class SensorReadings(BaseModel):
@@ -109,7 +109,9 @@ class HealthIssue:
     sign: HealthSignal
     evidence: str
     fatal: bool = False
-    """Whether a GPU's state is lost or unreachable, so that it is too late to migrate."""
+    """Whether the issue is a GPU fault that leaves the GPU's memory lost or unreachable, so that it is too
+    late to migrate the job.
+    """
 
     def __str__(self) -> str:
         return f"{self.node} ({self.sign}): {self.evidence}"
@@ -118,10 +120,11 @@ class HealthIssue:
 def issues_from_readings(
     node: str, readings: SensorReadings, rules: MigrateConfig, *, spare: bool = False, failed: bool = False
 ) -> Iterator[HealthIssue]:
-    """Yield the health issues that a node's readings show.
+    """Yield the health issues that a node's NIC and GPU readings show.
 
-    :param spare: the node is a spare, so even a brief loss of a carrier counts.
-    :param failed: the job has failed, so a GPU that needs a reset counts as the cause.
+    :param spare: the node is a spare, so even a NIC that has only just lost its carrier is an issue.
+    :param failed: the job has failed. A GPU that needs a reset is then taken for the cause, and reported as a
+        fatal issue.
     """
     window = f"{rules.window.total_seconds() / 60:g} min"
     for nic in readings.nics:
@@ -141,7 +144,9 @@ def issues_from_readings(
 
 
 def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterator[str]:
-    """Yield a warning for each check that is skipped because the node's driver reports no value for it."""
+    """Yield warnings about the GPUs that can't be checked for overheating, because the driver reports no
+    temperature or no temperature limit for them.
+    """
     gpus = [gpu for gpu in readings.gpus if not gpu.lost]
     if blind := [str(gpu.index) for gpu in gpus if gpu.no_temperature]:
         yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no temperature"
@@ -180,7 +185,7 @@ def _gpu_issues(
 
 def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
     """Yield a health issue for each line `NODE [REASON]` that the policy's health check command has printed.
-    Lines about other nodes are ignored: clusters may share a list.
+    Lines about nodes outside `nodes` are ignored, since the command may print one list for several clusters.
     """
     for line in printed.replace(_BOM, "").splitlines():
         node, *words = line.split() or [""]
@@ -203,7 +208,9 @@ def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[s
 
 
 def _stem(word: str) -> str:
-    """Normalise a host name: drop case, quotes, domain, punctuation and the zero bytes of UTF-16."""
+    """Normalise a host name from a health check command's output, so that near misses compare equal: drop
+    case, quotes, domain, punctuation and the zero bytes of UTF-16.
+    """
     found = re.search(r"[\w-]+", word.replace("\0", ""))
     return found[0].casefold() if found else word
 

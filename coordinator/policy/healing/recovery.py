@@ -34,16 +34,18 @@ _TRANSIENT_REFUSALS = (
     "store-unreachable",
     "repository-not-found",
 )
-"""Error codes of `recover` that leave the job untouched and whose cause may go away. They don't count towards
-the policy's limit on recovery attempts.
+"""The error codes with which `cw-snapshot recover` refuses without touching the job, for a cause that may go
+away. Such refusals don't count towards the policy's limit on recovery attempts.
 """
 _REARM_INTERVAL = 60.0
 """Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
 _PROOF_TIMEOUT = 30.0
-"""For how many seconds beyond the lease term a node's death may stay unproven before an alert is sent."""
+"""For how many seconds, on top of the term of the job's lease, an automatic recovery waits for proof that an
+unreachable node is dead. It then gives up for now and sends an alert.
+"""
 _SENSOR_TIMEOUT = 60.0
-"""For how many seconds after a job has failed we keep trying to read its GPUs' health, to learn whether a GPU
-was the cause. A hanging driver counts as a GPU fault sooner.
+"""For how many seconds after a job has failed the runner keeps trying to read its GPUs' health, to learn
+whether a GPU was the cause. This is long enough for a hanging GPU driver to be recognised as a fault.
 """
 _RETRY_INTERVAL = 5.0
 _SLOW_INTERVAL = 60.0
@@ -57,7 +59,9 @@ class AutoRecovery:
         self._job: ClusterJob | None = None
         self._alive_at = self._poll_at = self._arm_at = self._check_at = 0.0
         self._faults: list[HealthIssue] = []
-        """Fatal GPU faults, because of which their nodes count as lost although they answer."""
+        """The fatal GPU faults found on the job's nodes. A recovery replaces these nodes although their
+        agents answer.
+        """
         self._unread_since: float | None = None
         self._ran = False
 
@@ -101,7 +105,9 @@ class AutoRecovery:
     def _schedule_next_poll(
         self, job: ClusterJob, liveness: Liveness, now: float, *, watched: bool, recovers: bool
     ) -> None:
-        """Set the time of the next poll. The longer a job has been down, the less often it is polled."""
+        """Set when to check next whether the job's trees run. The longer the job has been down, the less
+        often it is checked.
+        """
         if liveness.whole or (watched and not liveness.lost):
             self._alive_at, self._ran = now, True
         elif liveness.ended and not (self._ran and now - self._alive_at < decisions.HOUR):
@@ -119,10 +125,10 @@ class AutoRecovery:
         supervisor.reset_log_topics("try", _REASON)
 
     async def _with_failed_gpus(self, job: ClusterJob, liveness: Liveness) -> Liveness:
-        """Add the nodes with a failed GPU to the lost ones.
+        """Return the job's state `liveness`, with the nodes that have a failed GPU added to its lost nodes.
 
-        Call it only for a job that has failed, or that a recovery attempt has ended: a GPU that fails under a
-        running job may not be that job's, and an unreachable node may still come back.
+        Call this only if the job has failed, or a recovery attempt has killed it. While a job runs, a GPU
+        that fails on its node may belong to another job, and an unreachable node may still come back.
         """
         supervisor, sensors = self._supervisor, self._supervisor.rules.migrate
         assert sensors is not None, "the policy file was checked"

@@ -19,7 +19,8 @@ SCHEMA = "cw-snapshot/policy-healing/1"
 class HealingStateStore:
     """The files, one for each job, that hold its history of automatic recoveries and migrations.
 
-    :param boot: the current boot id. Times saved in another boot are converted by the wall clock.
+    :param boot: the kernel's current boot id. The files hold monotonic times, which a reboot resets, so those
+        from another boot are converted with the help of the wall clock.
     """
 
     def __init__(self, state_dir: Path, boot: str) -> None:

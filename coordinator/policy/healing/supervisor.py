@@ -1,5 +1,5 @@
-"""What automatic recovery and migration of one job share: its saved state, its log and the choice
-of spares.
+"""The state and helpers that a job's automatic recovery and its automatic migration both use: the saved
+history of attempts, logging, and the choice of spare nodes.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ _THREADS = 256
 calls which wait for dead nodes don't delay other jobs.
 """
 _BACKGROUND_QUERIES = 4
-"""How many jobs that are not known to run are queried at once. With more, agents answer so late that they
-count as unreachable.
+"""For how many jobs at once the runner asks the agents whether they still run, counting only jobs that it has
+not seen running, such as old ones. With more, agents answer so late that they count as unreachable.
 """
 
 
@@ -73,15 +73,17 @@ class HealingContext:
     background_queries: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES)
     )
-    """Limits concurrent queries about jobs that are not known to run."""
+    """A semaphore that limits for how many jobs at once the runner asks the agents whether they still run. It
+    applies only to jobs that the runner has not seen running, such as old ones.
+    """
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
 
 
 @dataclass(slots=True)
 class JobSupervisor:
-    """What the automatic recovery and migration of one job share: its rules, saved history, log and choice of
-    spares.
+    """The state and helpers that one job's automatic recovery and automatic migration both use: its policy's
+    rules, the saved history of attempts, logging, and the choice of spare nodes.
     """
 
     job: str
@@ -97,7 +99,7 @@ class JobSupervisor:
     nodes: Sequence[str] = ()
     whole: bool = False
     acting: int = 0
-    """The number of recoveries and migrations in progress."""
+    """The number of this job's automatic recoveries and migrations that are in progress."""
     queued_at: float | None = None
     """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
@@ -110,7 +112,10 @@ class JobSupervisor:
     failed_on: dict[str, float] = field(default_factory=dict)
     """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
-    """Events for hooks and the webhook. They are queued so that sending them never delays a recovery."""
+    """The queue of this job's recovery and migration events that are yet to be sent to the policy's hooks and
+    webhook, each as (event name, cause, further fields). A separate loop sends them, so that this never
+    delays a recovery.
+    """
     _logged: dict[str, object] = field(default_factory=dict)
     _named: list[HealthIssue] = field(default_factory=list)
 
@@ -120,8 +125,9 @@ class JobSupervisor:
 
     @property
     def defers_takes(self) -> bool:
-        """Return whether the job's scheduled takes must wait for a recovery or migration: they would fail, or
-        hold the job's lock, which it needs.
+        """Return whether the job's scheduled takes must wait, because a recovery or migration is in progress
+        or about to start. A take would fail, or would hold the job's lock and so block the recovery or
+        migration.
         """
         return self.acting > 0 or self.queued_at is not None
 
@@ -147,9 +153,10 @@ class JobSupervisor:
         self.shared.log(f"{self.job}: {line}")
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
-        """Log a line unless it repeats the last one on this topic, and return whether it was logged.
+        """Log a line about the job, unless it repeats the last line logged under the key `topic`. Return
+        whether it was logged.
 
-        :param gist: a value to compare instead of the line's text.
+        :param gist: a value to compare instead of the line's text, to tell whether it is a repeat.
         """
         if new := self._logged.get(topic) != (gist or line):
             self._logged[topic] = gist or line
@@ -161,8 +168,8 @@ class JobSupervisor:
             self._logged.pop(topic, None)
 
     def alert(self, why: str, what: str, blocker: Blocker, evidence: Sequence[str]) -> None:
-        """Log a failure or refusal and send it to hooks and the webhook, unless it repeats the
-        previous one.
+        """Log that an automatic recovery or migration has failed or was refused, and queue that for the
+        policy's hooks and webhook. Do nothing if the last alert for the same cause had the same error code.
         """
         if self.log_once(why, f"{what} ({blocker.code}): {blocker.message}", blocker.code):
             self.announce_error(why, blocker, evidence)
@@ -172,7 +179,9 @@ class JobSupervisor:
         self.events.put_nowait(("error", why, more))
 
     def note_healed(self, job: ClusterJob) -> None:
-        """Note that the job runs again after a recovery or migration, so that the runner takes it at once."""
+        """Note that the job runs again after a recovery or migration, so that the runner makes a new snapshot
+        of it at once.
+        """
         self.nodes, self.healed = job.nodes, (job.incarnation, self.ticks)
         self.shared.on_healed()
 
@@ -188,8 +197,9 @@ class JobSupervisor:
                 )
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
-        """Check nodes for the faults that the policy lists in `migrate.on`, except slowness. While the
-        policy's own health check command fails, its last answer applies.
+        """Check nodes for the faults that the policy lists as reasons to migrate (`migrate.on`), except for
+        slow ranks. If the policy has a health check command and that command fails, its last successful
+        output is used.
         """
         found = await self.in_thread(self.checker.check_health, job, nodes, rules)
         if rules.command and nodes:
@@ -219,7 +229,8 @@ class JobSupervisor:
         """Choose up to `count` healthy spare nodes. Return them, and the reason to report if they are too
         few.
 
-        The caller must :meth:`reserve` them before its next `await`.
+        The caller must :meth:`reserve` them before its next `await`, or they could be chosen for another job
+        too.
         """
         named, asked = self.rules.spares, self.ticks
         idle = await self.in_thread(self.checker.idle_nodes, job, named)
@@ -259,8 +270,11 @@ class JobSupervisor:
         )
 
     def _needs_nodes(self, since: float) -> bool:
-        """Return whether this job's nodes must not become another job's spares, although they were idle at
-        the monotonic time `since`: it has just moved there, or is or may yet be recovered or migrated.
+        """Return whether this job's nodes must not become another job's spares, although they were found idle
+        at the monotonic time `since`.
+
+        That is so if this job has moved there since, if it is being recovered or migrated, or if it may yet
+        be recovered.
         """
         arrived = self.healed is not None and self.healed[1] >= since
         return self.acting > 0 or arrived or decisions.reserves_nodes(self.state, self.ticks)

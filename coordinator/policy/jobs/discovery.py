@@ -34,11 +34,11 @@ def running_jobs(
     takes: RecoverableTakes | None = None,
     over: EndedJobs | None = None,
 ) -> list[RunningJob]:
-    """Return the running jobs of this node, and those on several nodes that were started from here.
+    """Return the running jobs of this node, and those on several nodes that were started from this machine.
 
     :param log: called with the error of any one job; the search continues.
     :param pods: remembers the Kubernetes API server's answers between calls.
-    :param takes: knows which snapshots are only in the agents' caches.
+    :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
     """
     found = [
         *_local_jobs(JobStore(settings.state_dir), log),
@@ -49,11 +49,12 @@ def running_jobs(
 
 
 def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] = ()) -> list[RunningJob]:
-    """Return the jobs on a cluster's nodes that may be running, except those in pods. Asks no node.
+    """Return the jobs that a policy could recover or migrate: those that were started on a cluster's nodes,
+    not in pods, and may be running. Reads only this machine's records.
 
     The newest come first, since they most likely run.
 
-    :param watched: jobs that count even if they are down, unless they were stopped.
+    :param watched: the ids of jobs to include even if they are down, unless a user stopped them.
     """
     jobs = ClusterJobStore(settings.state_dir)
     known = jobs.active()

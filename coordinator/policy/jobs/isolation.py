@@ -1,5 +1,5 @@
-"""Keeps one job's bad record from affecting other jobs. Records come from users' input and earlier
-releases.
+"""Keeps a damaged record of one job from making the policy runner fail for other jobs. Job records can't be
+trusted: they hold users' input, and earlier releases may have written them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
 _LONGEST = 300
-"""The most characters of an error that are logged, since it may quote the bad value."""
+"""The most characters that are logged of an error about one job. The error may quote a value of any length
+from the job's damaged record.
+"""
 
 
 @contextmanager

@@ -1,4 +1,6 @@
-"""Adds what Kubernetes knows to the jobs that run in pods."""
+"""Adds facts from the Kubernetes API server to the jobs that run in pods: the pod's labels and owners, and
+whether it is being evicted or its node drained.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.errors import CwError
 
 _POD = "kubernetes.pod"
-"""The label that names a job's pod, or its first pod if it has several."""
+"""The key of the label in a job's record whose value is the name of the job's pod, or of its first pod if it
+has several.
+"""
 _NODES_PER_POLL = 32
 """How many Node objects one poll fetches from the Kubernetes API, to see their taints. The server can't
 select nodes by taint, and a large cluster's node list has tens of megabytes, so the jobs' nodes are read one
@@ -30,8 +34,8 @@ class PodTracker:
         """The last known state of each pod, by its API path."""
         self._cordoned: set[str] = set()
         self._drains: dict[str, frozenset[str]] = {}
-        """For each node, the taints that say that an autoscaler is emptying it. The node that was read
-        longest ago is first.
+        """By node name, the Kubernetes taints that say that an autoscaler is emptying that node. The node
+        that was fetched from the API server longest ago is first, and is fetched again next.
         """
 
     def annotate(self, jobs: Sequence[RunningJob], log: Callable[[str], None]) -> list[RunningJob]:

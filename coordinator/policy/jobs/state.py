@@ -28,10 +28,14 @@ from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, r
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
-"""The job id under which the state of the repository's prunes is saved. No real job can have it."""
+"""A placeholder job id, under which the policy runner saves when it last pruned the repository (deleted
+unused data). No real job can have this id.
+"""
 _KEPT = timedelta(days=180)
 _MEDIAN_TAKES = 5
-"""How many of the latest takes are used for the median pause and time until durable."""
+"""Over how many of a job's latest takes the runner computes the median pause, and the median time until the
+snapshot was durable.
+"""
 
 
 class PolicyTask(Enum):
@@ -52,7 +56,9 @@ class JobStats:
     owner: str = ""
     """The job's owner; empty if an older version wrote the file."""
     begun_at: float = 0.0
-    """When the job began, or was restored from a durable snapshot."""
+    """When the job was started or last restored from a durable snapshot, in seconds since 1970. A failure now
+    would lose no work from before that time.
+    """
     newest: str = ""
     """The id of the job's newest snapshot as far as the runner knows; empty if there is none, or it failed
     verification.
@@ -76,15 +82,19 @@ class JobStats:
     durables: list[float] = field(default_factory=list)
     """How many seconds each of the latest takes needed until its snapshot was durable."""
     phases: dict[str, float] = field(default_factory=dict)
-    """How many seconds the last take spent in its preflight, in the pause, and storing the snapshot."""
+    """How many seconds each part of the job's last take lasted, under the keys `preflight`, `pause` and
+    `store` (storing the snapshot).
+    """
     seen_bytes: int = 0
     stored_bytes: int = 0
     """Bytes stored by the last take, after deduplication and compression."""
     deleted: int = 0
-    """The number of snapshots that retention has deleted."""
+    """How many of the job's snapshots the runner has deleted because the policy's retention rules no longer
+    kept them.
+    """
     verified_at: float = 0.0
     drilled_at: float = 0.0
-    """When a drill last succeeded. `verified_at` is the same for verifications."""
+    """When a drill of one of the job's snapshots last succeeded, in seconds since 1970; 0 if none has."""
     schedule: dict[str, Any] = field(default_factory=dict)
     """The job's schedule of takes, for the status page: the policy's fields `cron` and `timezone`, and
     `every`, `start_after` and `jitter` in seconds. Empty if no takes are scheduled.
@@ -110,9 +120,9 @@ class JobStats:
         return TakeTimes(median(self.pauses), median(self.durables))
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
-        """Record a successful take.
+        """Add a successful take to the job's statistics.
 
-        :param at: when the job was paused.
+        :param at: when the take began, in seconds since 1970.
         """
         self.newest, self.newest_at = snapshot, at
         self.good += 1
@@ -123,7 +133,7 @@ class JobStats:
     def record_failure(self, task: str, code: str, message: str) -> None:
         """Count a failed take, verification or other policy task under its error code, and keep its message.
 
-        :param task: the task that counts as failing until it succeeds.
+        :param task: the task's name, such as `take`. It is listed as failing until it next succeeds.
         """
         self.failed[code] = self.failed.get(code, 0) + 1
         self.failing[task] = message
@@ -136,9 +146,10 @@ ignored.
 
 
 def read_stats(state_dir: Path, job: str) -> JobStats:
-    """Read a job's statistics. They are empty if no runner has watched the job.
+    """Read the policy runner's statistics of a job's takes, verifications and drills. They are empty if no
+    runner has watched the job.
 
-    :raises StateDamagedError: the document is unreadable.
+    :raises StateDamagedError: their file in the state directory is unreadable.
     """
     path, stats = state_dir / "policy" / "jobs" / f"{job}.json", JobStats()
     if (document := read_json(path)) is None:
@@ -164,7 +175,9 @@ class PolicyJobState:
     stats: JobStats = field(default_factory=JobStats)
 
     def for_owner(self, owner: str) -> PolicyJobState:
-        """Return this state, or an empty one if the job's id has passed to another owner."""
+        """Return this saved state of a job if it belongs to `owner`. If another owner used the job id before,
+        return an empty state, so that the new job does not inherit the old one's history.
+        """
         job_state = self if self.stats.owner in ("", owner) else PolicyJobState()
         job_state.stats.owner = owner
         return job_state
@@ -172,8 +185,8 @@ class PolicyJobState:
 
 @cache
 def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
-    """Return the pydantic validator for a job's saved state. Without it, a value of the wrong type would fail
-    later, in code that serves all jobs.
+    """Return the pydantic validator for the runner's saved state of a job. Validating on load keeps one job's
+    damaged file from raising later, in code that handles all jobs.
     """
     return TypeAdapter(tuple[dict[PolicyTask, LastRun], JobStats], config=ConfigDict(allow_inf_nan=False))
 
@@ -184,12 +197,15 @@ class StateStore:
     def __init__(self, state_dir: Path, boot: str) -> None:
         self._folder = state_dir / "policy" / "jobs"
         self._boot = boot
-        """The current boot id. Monotonic times from another boot must be converted."""
+        """The kernel's current boot id. It is saved with each job's state, to detect a reboot: that resets
+        the monotonic clock, so the saved times must then be converted.
+        """
 
     def load(self, job: str, now: Instant, *, runs: bool = False) -> PolicyJobState:
-        """Load a job's saved state. If its file is unreadable, treat the job as new.
+        """Load the policy runner's saved state of a job. If its file is unreadable, treat the job as new.
 
-        :param runs: whether a runner is active. If not, unfinished runs were interrupted.
+        :param runs: whether a runner is active. If not, a take, verification or drill that the file shows as
+            in progress was interrupted, and becomes due again.
         """
         with suppress(StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError):
             return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)

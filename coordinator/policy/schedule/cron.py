@@ -1,8 +1,8 @@
-"""Cron expressions in time zones. Pure.
+"""Computes when a cron expression next matches, in a given time zone. Pure.
 
-cronsim handles clock changes as Debian's cron does. A fixed time that is skipped in spring runs right after
-the gap. One that occurs twice in autumn runs only the first time. A run every hour or minute (`*`) keeps its
-interval.
+The library cronsim handles daylight saving time as Debian's cron does. A fixed time that is skipped in spring
+matches right after the gap. One that occurs twice in autumn matches only the first time. A schedule of every
+hour or minute (`*`) keeps its interval.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ _MINUTE = 60
 
 
 class Cron(NamedTuple):
-    """A schedule: minute, hour, day of month, month, day of week."""
+    """A cron expression (minute, hour, day of month, month, day of week), and the time zone in which it is
+    read.
+    """
 
     expression: str
     zone: str = "UTC"

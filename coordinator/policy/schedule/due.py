@@ -1,12 +1,12 @@
-"""Computes when a job's next take, verification or drill is due. Pure.
+"""Computes when a job's next take, verification or drill (a "run") is due. Pure.
 
-Intervals use the monotonic clock, so setting the time never repeats or skips a run. Cron times use the wall
-clock, and a cursor marks how far they are done:
+Schedules with a fixed interval use the monotonic clock, so setting the time never repeats or skips a run.
+Cron schedules use the wall clock, and each job remembers up to which time its schedule has been handled:
 
-- One run makes up for all times missed while the runner was down or the clock jumped forward.
-- A clock set back by less than one cron interval repeats no run: the cursor waits for it.
-- A clock set back further was wrong before, so its new time applies.
-- However the clock is set, no job waits much longer than one cron interval.
+- One run makes up for all cron times missed while the runner was down or the clock jumped forward.
+- If the clock is set back by less than the gap between two cron times, no run is repeated.
+- If it is set back further, it is assumed to have been wrong, and the schedule follows the new time.
+- However the clock is set, no job waits much longer than the gap between two cron times.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ _LONGEST_GAP = 1.5
 usual gap.
 """
 _BUSY = 5.0
-"""Seconds between retries while another operation takes or restores the job."""
+"""Seconds until the runner tries a job's take again, if it was refused because another operation was working
+on the job.
+"""
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
 """How many times a failing take is tried in quick succession after a preemption notice, when there is no time
-to back off. Later tries are slower, and end with the policy's `grace` period: the node is then assumed to
-stay.
+to back off. Later tries are further apart. They stop when the policy's `grace` period is over: the runner
+then assumes that the node will not be preempted after all.
 """
 
 
@@ -48,8 +50,8 @@ class RunReason(Enum):
     NOTICE = "notice"
     """This node received a preemption notice, or the job's pod is being evicted or its node drained."""
     HEALED = "healed"
-    """The job was just recovered or migrated. It is taken at once, since its snapshots in the agents' caches
-    have lost the copy on the old node.
+    """A take that is due because the job was just recovered or migrated. The job's snapshots in the agents'
+    caches have lost the copies on the node that it left, so it needs a new one at once.
     """
 
 
@@ -62,17 +64,17 @@ class RunOutcome(Enum):
     GOOD = "good"
     FAILED = "failed"
     BUSY = "busy"
-    """Another operation on this job was under way."""
+    """The take did not happen, because another operation was working on the job. It is retried soon."""
     GONE = "gone"
-    """The job has ended."""
+    """The take did not happen, because the job had ended."""
     HARMED = "harmed"
     """The take failed and may have harmed the job, so it is not retried before the next scheduled one."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobTiming:
-    """When a job's takes, verifications or drills are due: at an interval (`every`) or at `cron` times, never
-    both, and on triggers. Durations are in seconds.
+    """The schedule of a job's takes, verifications or drills: either a fixed interval (`every`) or `cron`
+    times, plus the events that cause an extra take, such as a preemption notice. Durations are in seconds.
     """
 
     every: float | None = None
@@ -94,7 +96,9 @@ class JobTiming:
 
     @property
     def never(self) -> bool:
-        """Return whether the policy is paused, so that nothing is due, not even a retry."""
+        """Return whether this schedule is empty, as it is for a policy marked `paused`. Nothing is then due
+        for the job, not even a retry.
+        """
         return self == JobTiming()
 
 
@@ -142,7 +146,7 @@ class LastRun(NamedTuple):
     comes first.
     """
     warned: bool = False
-    """Whether the job has already been taken because of its time limit."""
+    """Whether the job has already had the take that is due shortly before its Slurm time limit."""
     noticed: bool = False
     """Whether the job needs an immediate take, because it is about to lose its node."""
     tries: int = 0
@@ -176,7 +180,8 @@ def urgent_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | N
 def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:
     """Return when a job's next take, verification or drill is due and why, or None if none will be.
 
-    Without failures, two start at most the policy's interval plus the duration of the first apart.
+    Unless one fails, the time from one start to the next is at most the policy's interval plus the duration
+    of the earlier one.
     """
     if job.timing.never:
         return None
@@ -223,7 +228,9 @@ def _jitter_offset(job: ScheduledJob) -> float:
 
 
 def begin_run(job: ScheduledJob, last_run: LastRun, why: RunReason, now: Instant) -> LastRun:
-    """Return `last_run`, updated for a take, verification or drill that starts now."""
+    """Return the runner's record of a job's last take, verification or drill, updated to say that a new one
+    starts now.
+    """
     return last_run._replace(
         cursor=max(last_run.cursor, now.wall - _jitter_offset(job)),
         begun=now.ticks,
@@ -243,10 +250,11 @@ def end_run(
     now: Instant,
     urgent_for: float = 0.0,
 ) -> LastRun:
-    """Return `last_run`, updated for a take, verification or drill that has just ended, with the time of any
-    retry.
+    """Return the runner's record of a job's last take, verification or drill, updated to say that it has just
+    ended, and when to retry it if it did not succeed.
 
-    :param urgent_for: for a run before preemption or the time limit, the seconds since its first try began.
+    :param urgent_for: for a take before a preemption or the job's time limit, the seconds since the first
+        attempt began.
     """
     cursor = last_run.cursor
     if not job.timing.queue:

@@ -1,7 +1,8 @@
-"""The interval that minimises the combined cost of pauses and lost work. Pure.
+"""Computes the interval between takes that costs a job the least time in pauses and in work lost to failures.
+Pure.
 
-After J. Young (1974) and J. Daly (2006): with a pause C and a mean time between failures M, about sqrt(2 C
-M). The cost of a restart does not affect it.
+After J. Young (1974) and J. Daly (2006): with a pause C and a mean time between failures M, the interval is
+about sqrt(2 C M). The time that a restart needs does not affect it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ class IntervalChoice:
 
 
 def daly_interval(pause: float, mtbf: float) -> float:
-    """Return Daly's optimal interval between the ends of two snapshots. All times are in seconds."""
+    """Return the interval between takes that minimises the time lost to pauses and to repeating work after
+    failures, by the formula of J. Daly (2006). All times are in seconds.
+    """
     part = pause / (2 * mtbf)
     if part >= 1:
         return mtbf
@@ -39,11 +42,12 @@ def lost_fractions(interval: float, pause: float, mtbf: float) -> tuple[float, f
 def choose_interval(
     *, pause: float | None, durable: float, mtbf_per_node: float, nodes: int, least: float, most: float
 ) -> IntervalChoice:
-    """Choose the interval between a job's takes, and explain the choice.
+    """Return the interval between a job's takes that costs it the least time, with a sentence that explains
+    the choice. All times are in seconds.
 
-    :param pause: the pause of its takes, in seconds; None before the first take.
+    :param pause: how long a take pauses the job; None before the first take.
     :param durable: how long a take needs until its snapshot is durable.
-    :param least, most: the user's bounds.
+    :param least, most: the shortest and the longest interval that the policy allows.
     """
     if pause is None:
         return IntervalChoice(least, "the minimum, until a first take measures the pause")

@@ -17,9 +17,13 @@ from cw_snapshot.coordinator.state import NoStateDirError
 from cw_snapshot.snapshot.kernel import procfs
 
 _PROCESSES_SECONDS = 30
-"""For how many seconds a long-lived process, such as an agent, reuses one scan of /proc."""
+"""For how many seconds a long-lived process, such as an agent, reuses one scan of /proc for cw-init
+processes. The scan finds running jobs that the index of running jobs lacks.
+"""
 _SLACK_NANOSECONDS = 2 * 10**9
-"""The tolerance when comparing file times, which some file systems round."""
+"""The tolerance, in nanoseconds, when checking whether a job's record has changed since the index of running
+jobs was last complete. Some file systems round file times.
+"""
 _searching = threading.Lock()
 """The lock held while all job records are scanned to fill the index, so that an agent's threads share one
 scan.
@@ -30,10 +34,12 @@ def backfill_index(
     index: JobIndex, stamp: int, written: Callable[[], Mapping[str, int]], is_over: Callable[[str], bool]
 ) -> set[str]:
     """Scan job records, add the jobs that may still run to the index of running jobs, and mark the index
-    complete. If this is interrupted, the next reader scans again.
+    complete. If this is interrupted, the next reader of the index scans again.
 
-    :param written: the jobs to examine, and when each one's record was written.
-    :return: the jobs that may run. They have no entries if the state directory is full or read-only.
+    :param written: returns the ids of the jobs to examine, each with the time at which its record was
+        written.
+    :return: the ids of the jobs that may be running, even if they could not be added to the index because the
+        state directory is full or read-only.
     """
     before = index.stamp
     with _searching:
@@ -49,7 +55,11 @@ def backfill_index(
 
 
 def change_times(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
-    """Return the names in a folder that end in `suffix`, without it, and when each was last changed."""
+    """Return, by job id, the ctime in nanoseconds of each entry in a folder of job records. The job id is the
+    entry's name without `suffix`; names that lack the suffix are skipped.
+
+    :param since: also skip entries that last changed before this time.
+    """
     found = {}
     with os.scandir(folder) as entries:
         for entry in entries:
@@ -70,9 +80,11 @@ def modification_time(folder: Path) -> int | None:
 
 @contextmanager
 def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
-    """Wrap our own change to a folder of job records, and store the folder's new modification time in the
-    index of running jobs. Otherwise the change would look like an older release's, and cause a scan of the
-    records.
+    """A context in which to change a folder of job records. Afterwards it stores the folder's new
+    modification time in the index of running jobs.
+
+    A modification time that the index does not know means that an older release, which keeps no index, may
+    have written a record. That causes a scan of the records, which this avoids.
     """
     was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
     yield
@@ -82,9 +94,11 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
 
 
 def jobs_with_processes(jobs: Path) -> set[str]:
-    """Return the jobs in a folder of records that have a cw-init process or a container.
+    """Return the ids of the jobs in a folder of job records for which a cw-init process or a container exists
+    on this machine.
 
-    Anybody can imitate a cw-init, so this only says which records to read.
+    Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
+    are worth reading.
     """
     found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent

@@ -1,8 +1,9 @@
-"""The index of one folder of job records: the jobs that may run, and the last ones that have ended.
+"""The index of one folder of job records: the jobs that may be running, and the last ones that have ended.
 
-Invariant: a record that says that its job runs has an entry. Each write of a record makes a new entry first,
-and locks it until the record is in place. An entry goes only if it was seen unlocked, and the job was
-found ended after that. So nobody waits for anybody, and a kill leaves at worst a surplus entry.
+An entry of the index is an empty file named after a job. Invariant: every job whose record says that it runs
+has an entry. A writer of a record first creates a new entry, and keeps it locked until the record is in
+place. A reader deletes an entry only if it saw the entry unlocked, and then found that the job has ended. So
+no process waits for another, and one that is killed leaves at worst a needless entry.
 """
 
 from __future__ import annotations
@@ -24,11 +25,12 @@ kept.
 
 
 class JobIndex:
-    """An index of the jobs that may be running. Its entries are empty files named `JOB@RANDOM`. Safe for any
-    number of processes.
+    """An index of the jobs that may be running. Its entries are empty files named `JOB@RANDOM`. Any number of
+    processes may use it at once.
 
     :param kind: the name of the folder of job records that it covers, in the state directory.
-    :param durable: sync the entries, for jobs that outlive a crash of this machine.
+    :param durable: sync new entries to disk. That is needed for jobs on other nodes, which outlive a crash of
+        this machine.
     """
 
     def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
@@ -91,8 +93,8 @@ class JobIndex:
                 (ended / name).unlink(missing_ok=True)
 
     def recent(self) -> set[str]:
-        """Return all job ids if there are few, else those that may run or have ended last. Some may have no
-        record.
+        """Return the ids of the jobs that may be running or have ended recently, or of all jobs if there are
+        only a few. Some of the ids may no longer have a job record.
         """
         names = {*self.entries(), *_names(self._folder / ".ended")}
         with suppress(FileNotFoundError), os.scandir(self._records) as records:

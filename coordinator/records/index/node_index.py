@@ -19,9 +19,10 @@ have ended.
 
 
 class NodeJobIndex(JobIndex):
-    """The index of the jobs or trees on this node.
+    """The index of the jobs, or trees of multi-node jobs, that may be running on this node. It lets them be
+    listed without reading the records of ended jobs.
 
-    :param is_over: returns whether a job has ended and needs no entry.
+    :param is_over: returns whether a job has ended, and so may be dropped from the index.
     """
 
     def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:

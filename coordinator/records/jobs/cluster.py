@@ -1,6 +1,7 @@
 """Records of jobs that run on several nodes, in the state directory of the coordinator.
 
-Light to import: every command about a job checks whether it is one of these.
+This module must be quick to import: every command about a job uses it to check whether the job is on several
+nodes.
 """
 
 from __future__ import annotations
@@ -49,20 +50,24 @@ class ClusterJob:
     former_addresses: dict[str, str] = field(default_factory=dict)
     """Maps the IP addresses that the job had on earlier nodes, before a restore, to its current ones."""
     ends: float | None = None
-    """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
+    """When the job's Slurm allocation ends (its time limit), in seconds since 1970; None if that is
+    unknown.
+    """
     stopped: bool = False
-    """Whether `stop` has ended the job on every node that could still run it."""
+    """Whether `cw-snapshot stop` has ended the job on every node that could still run it."""
     redirects: list[list[Any]] = field(default_factory=list)
-    """The job's ports that migrations have moved to another node, oldest first. Each is [kind, address, port,
-    real address]: new connections to that address and port go to the real address.
+    """The job's ports that migrations have moved to another node, oldest first. Each is [kind of socket,
+    address that peers know, port, real address]. New connections to the known address and port are redirected
+    to the real address.
     """
     aliases: list[list[Any]] = field(default_factory=list)
-    """The job's UDP ports that have moved to another address in this incarnation. Each is [kind, address,
-    port, real address]; see docs/internals/routes.md.
+    """The job's UDP ports that have moved to another IP address in this incarnation, while peers still use
+    the old one. Each is [kind of socket, address that peers know, port, real address]; see
+    docs/internals/routes.md.
     """
     owner: str = ""
-    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`; empty if it is the user in the field
-    `user`.
+    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`. If empty, the owner is the Unix user that
+    the job runs as.
     """
     lease: float = 0
     """The term of the job's lease in seconds; 0 if it has none (docs/internals/leases.md)."""
@@ -74,7 +79,7 @@ class ClusterJob:
     """
 
     first_started: str = ""
-    """For a restored job, when `run` first started it. Empty if unknown."""
+    """For a restored job, when `cw-snapshot run` first started it, in UTC and ISO 8601. Empty if unknown."""
     start_findings: list[dict[str, Any]] = field(default_factory=list)
     """The findings of the preflight checks when the job's trees were started, each as a JSON object."""
 
@@ -85,8 +90,8 @@ class ClusterJob:
 
 
 def first_start_of(record: Mapping[str, Any]) -> str:
-    """Return when `run` first started a job, which identifies all its incarnations. Return "" if that is
-    unknown.
+    """Return when `cw-snapshot run` first started the job of this record, in ISO 8601, or "" if that is
+    unknown. Restores keep this time, so it tells the job from others that have used the same id.
     """
     return str(record.get("first_started" if record.get("restored_from") else "started", ""))
 
@@ -136,7 +141,8 @@ class ClusterJobStore:
             self.mark_inactive(record)
 
     def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
-        """Return the jobs that nobody has seen end. Asks no node, and reads no record of an ended job.
+        """Return the records of the multi-node jobs that are not known to have ended. Asks no node, and reads
+        no record of an ended job.
 
         :param log: gets the error of each damaged record.
         """
@@ -181,9 +187,9 @@ class ClusterJobStore:
 
     def restart_lock(self, job: str) -> AbstractContextManager[None]:
         """Hold the lock that tells other commands that the job is being recovered, or stopped and restored on
-        other nodes, so that they don't take its ended trees for a failure.
+        other nodes. Without it they would mistake the job's ended trees for a failure.
 
-        :raises BusyError: another command is bringing it back.
+        :raises BusyError: another command is already recovering or restarting the job.
         """
         return self._locked(job, ".returning")
 
@@ -192,13 +198,15 @@ class ClusterJobStore:
         return bool(lock_is_held(self._folder / f"{job}.lock"))
 
     def is_changing(self, job: str) -> bool:
-        """Return whether a command holds one of the job's locks, so that missing trees may be about to
-        appear.
+        """Return whether some command holds a lock to start, take, restore, migrate or recover the job. If
+        so, a tree that is missing may be about to appear, and must not count as lost.
         """
         return bool(lock_is_held(self._folder / f"{job}.returning")) or self.is_locked(job)
 
     def update(self, job: ClusterJob, **changes: Any) -> ClusterJob:
-        """Change fields of this incarnation's record, if it is still the newest. Returns that record."""
+        """Change fields in a job's saved record, and return the new record. If the saved record is no longer
+        that of the incarnation `job`, change nothing and return `job`.
+        """
         now = self.find(job.id)
         if now is None or (now.incarnation, now.started) != (job.incarnation, job.started):
             return job
@@ -206,7 +214,8 @@ class ClusterJobStore:
         return now
 
     def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
-        """Forbid recoveries of this incarnation, and return its record as :meth:`update` does.
+        """Note in a job's record that a user has asked to stop this incarnation, so that it is not recovered.
+        Return the updated record.
 
         A write error is ignored: a full disk must not keep a job from being stopped.
         """
@@ -215,18 +224,19 @@ class ClusterJobStore:
         return job
 
     def clear_leaving(self, job: ClusterJob) -> None:
-        """Remove the note that a job is being moved off some nodes (`leaving`), if it still runs and the
-        command that was to stop and restore it has died.
+        """Remove from a running job's record the note that it is being moved off some nodes (`leaving`),
+        unless a command is still working on the job.
 
-        Otherwise the job's next failure would look like an unfinished restart.
+        A command that died before it could stop the job and restore it elsewhere leaves that note behind. It
+        would make the job's next failure look like an unfinished move.
         """
         if not self.is_changing(job.id):
             with suppress(BusyError, OSError), self.lock(job.id):
                 self.update(job, leaving=[])
 
     def roll_back(self, job: str, before: ClusterJob | None) -> None:
-        """Restore the previous record after an incarnation failed to start. A stop requested meanwhile is
-        kept.
+        """Put back a job's previous record after a new incarnation failed to start, or delete the record if
+        there was none before. If a user asked to stop the job meanwhile, the record still says so.
         """
         if before is not None:
             now = self.find(job)
@@ -235,7 +245,7 @@ class ClusterJobStore:
             (self._folder / f"{job}.json").unlink(missing_ok=True)
 
     def forget(self, job: str) -> None:
-        """Delete the record and lock files of a job that has ended. The caller holds :meth:`lock`."""
+        """Delete the record and lock files of a job that has ended. The caller must hold the job's lock."""
         for kind in ("move", "json", "returning", "lock"):
             (self._folder / f"{check_name('job id', job)}.{kind}").unlink(missing_ok=True)
 
@@ -285,8 +295,8 @@ class ClusterJobStore:
             self._migration_path(job).unlink(missing_ok=True)
 
     def names(self) -> list[str]:
-        """Return the ids of all jobs ever started from here on a cluster. The cost grows with that
-        history.
+        """Return the ids of all multi-node jobs that have a record in this state directory, including ended
+        ones. The cost grows with their number.
         """
         return sorted(path.stem for path in self._folder.glob("*.json")) if self._folder.is_dir() else []
 
@@ -299,7 +309,9 @@ class JobRecords(JobStore):
         self.cluster = ClusterJobStore(state_dir)
 
     def on_nodes(self, job: str) -> ClusterJob | None:
-        """Return the job's cluster record, or None if the id was last used for a job on this node alone."""
+        """Return the record of the multi-node job with this id. Return None if there is none, or if the id
+        has since been reused for a job on this node alone.
+        """
         known = self.cluster.find(job)
         with suppress(JobNotFoundError):
             if known is not None and self.find(job).record.started > known.started:

@@ -24,8 +24,8 @@ PREPARED_FILE = "promise.json"
 awaits the decision to commit or abort.
 """
 FOOTPRINT_FILE = "footprint.json"
-"""The name of the file, in a job's folder, that lists what a migration has created on its target node, for
-cleaning up. It exists until the node is ready to commit.
+"""The name of the file, in a job's folder, that lists what a migration has created on its target node, so
+that this can be removed if the migration dies. It exists until the node is ready to commit the migration.
 """
 _KEPT = timedelta(days=90)
 """How long a node remembers whether a migration committed or aborted. A node that was unreachable may ask
@@ -73,10 +73,10 @@ class DecisionLog:
 
     def write(self, operation: str, outcome: MigrationOutcome) -> MigrationOutcome:
         """Record that a migration has committed or aborted, unless an outcome is recorded already. Return the
-        one that holds.
+        outcome that is now recorded.
 
-        The node that decides the outcome syncs it to disk. The others need not: a crash also ends their
-        paused trees.
+        Only the node that decides the outcome syncs it to disk. On any other node, a crash that loses this
+        record also kills the paused trees that were waiting for it.
         """
         folder = make_private_dir(self._folder(operation))
         with suppress(FileExistsError):

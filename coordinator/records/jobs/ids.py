@@ -47,7 +47,9 @@ def owner_by_prefix(job: str) -> str | None:
 
 
 def is_named_for(job: str, owner: str) -> bool:
-    """Return whether an id begins with this user's or namespace's name."""
+    """Return whether a job id begins with the prefix of `owner`: a user's name or uid, or a Kubernetes
+    namespace, followed by a dot.
+    """
     kind, _, name = owner.partition(":")
     names = id_prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
     return job.startswith(tuple(f"{one}." for one in names))

@@ -92,8 +92,8 @@ class JobState(Enum):
     LOST = "lost"
     """The job is gone without an exit status: its cw-init was killed, or the machine was restarted."""
     ELSEWHERE = "elsewhere"
-    """The job runs, but its recorded pids are not valid in our pid namespace: the job is in another
-    container, or this command runs inside the job.
+    """The job runs, but its recorded pids are not valid in this process's pid namespace: the job is in
+    another container, or this command runs inside the job.
     """
 
 
@@ -120,7 +120,9 @@ class JobRecord:
     labels: dict[str, str] = field(default_factory=dict)
     restored_from: str = ""
     ends: float | None = None
-    """When the job's allocation ends, in seconds since 1970; None if its scheduler does not say."""
+    """When the job's Slurm allocation ends (its time limit), in seconds since 1970; None if that is
+    unknown.
+    """
     space: int = 0
     """The inode of the pid namespace in which the recorded pid of cw-init is valid; 0 in records of older
     versions.
@@ -128,21 +130,24 @@ class JobRecord:
     inside: int = 0
     """Inode of the job's own pid namespace."""
     owner: str = ""
-    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`; empty if it is the user in the field
-    `user`.
+    """The job's owner, such as `uid:N` or `kubernetes:NAMESPACE`. If empty, the owner is the Unix user that
+    the job runs as.
     """
     standby: str = ""
-    """For a job in a container, the pid and start time of its cw-standby, as PID-STARTTIME. A standby that
-    started the job itself also stands in for cw-init in this record.
+    """For a job in a container, the pid and start time of its cw-standby, as PID-STARTTIME. A job that the
+    standby started from the beginning has no cw-init, so the record's fields for cw-init then describe the
+    standby too.
     """
     former_addresses: dict[str, str] = field(default_factory=dict)
-    """Maps the job's earlier addresses to its current ones, for a job in a container with its own network."""
+    """Maps the IP addresses that the job had before a restore to its current ones, for a job in a container
+    with its own network namespace.
+    """
     start_findings: list[dict[str, Any]] = field(default_factory=list)
     """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
 
     @property
     def root_pid(self) -> int:
-        """Return the pid of the job's root process in our pid namespace."""
+        """Return the pid of the job's root process, as seen from this process's pid namespace."""
         return host_pid(self.init, self.root)
 
 
@@ -161,9 +166,11 @@ class JobView:
         return self.state in (JobState.RUNNING, JobState.ELSEWHERE)
 
     def require_visible(self) -> None:
-        """Check that the job is not running in a pid namespace that we can't reach.
+        """Raise if the job runs, but its recorded pids belong to another pid namespace than this process's,
+        so that it can't be signalled or taken from here.
 
-        :raises JobOutOfSightError, PartOfJobError: the job runs, but can't be controlled from here.
+        :raises JobOutOfSightError: the job is in another container or on another machine.
+        :raises PartOfJobError: this command runs inside the job.
         """
         if self.state is JobState.ELSEWHERE:
             around_us = (self.record.inside, self.record.boot) == (
@@ -183,7 +190,7 @@ def now_text() -> str:
 
 
 class JobStore:
-    """The jobs under a state directory, one folder each."""
+    """The records of this node's jobs in a state directory, one folder for each job."""
 
     def __init__(self, state_dir: Path) -> None:
         self._jobs = state_dir / "jobs"
@@ -325,7 +332,9 @@ class JobStore:
 def read_records(
     names: Iterable[str], find: Callable[[str], T], log: Callable[[str], None] = lambda _: None
 ) -> Iterator[T]:
-    """Read the records of some jobs. A damaged one is reported and does not hide the others."""
+    """Yield the record of each named job, as read by `find`. Missing records are skipped. A damaged one is
+    passed to `log` as an error message, and does not keep the others from being read.
+    """
     for name in names:
         try:
             yield find(name)

@@ -25,8 +25,8 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
 _SWEEP_PARTS = 20
-"""The ratio of sleep to CPU time in the thread that removes long-ended jobs, so that its process keeps
-answering requests.
+"""How many times longer than it has computed the thread that deletes long-ended jobs' records then sleeps, so
+that the rest of its process keeps answering requests.
 """
 
 
@@ -101,7 +101,9 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
 
 
 def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
-    """Return whether an incarnation's log is another user's. Root may have reassigned the job's id."""
+    """Return whether the log in an incarnation's folder belongs to a user other than `uid`. That can happen
+    if root has given the job id to a new owner, who must not delete the previous owner's logs.
+    """
     with suppress(FileNotFoundError):
         return (incarnation / "output.log").lstat().st_uid != uid
     return False
@@ -121,7 +123,8 @@ def _end_of(record: JobRecord) -> float:
 def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAnswer:
     """Handle a `remove` request to the agent: delete a job's records and logs from this node.
 
-    The request has `job`, and `who`, which the agent adds. The response has `removed`.
+    The request has the job id (`job`) and the caller's identity (`who`), which the agent adds. The response
+    says whether anything was deleted (`removed`).
     """
     job, uid = question["job"], caller_context.ordinary_uid(question["who"])
     if not stores_with_job(settings.state_dir, job, uid):
@@ -131,7 +134,9 @@ def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAns
 
 
 def expire(settings: Settings, before: float) -> Iterator[None]:
-    """Remove the jobs that ended before a time. Yields after each job that it has looked at."""
+    """Delete the records and logs of the jobs that ended before the time `before`, in seconds since 1970.
+    Yields after each job that it has looked at, so that the caller can sleep in between.
+    """
     who = {"via": "keep_ended_jobs_for"}
     for store in _stores(settings.state_dir):
         for job in store.names():

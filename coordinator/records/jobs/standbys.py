@@ -18,7 +18,9 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 
 SAVED = "saved"
-"""The file beside a job's status file that says that `take --stop` has ended the job."""
+"""The name of the marker file that says that `take --stop` has ended a container's job. It lies beside the
+file with the job's exit status.
+"""
 
 
 def process_key(pid: int, starttime: int) -> str:
@@ -27,8 +29,9 @@ def process_key(pid: int, starttime: int) -> str:
 
 
 def builds_registry(state_dir: Path) -> Path:
-    """Return the folder in which agents record the folders that they offer to containers, and which builds of
-    our preloaded libraries are in use there.
+    """Return the folder, in the state directory, in which agents record two things: the host folders with
+    cw-standby and our GPU libraries that containers mount, and which versions of those libraries containers
+    still use.
     """
     return state_dir / "standbys" / "builds"
 
@@ -43,7 +46,9 @@ def mark_saved(record: JobRecord) -> None:
 
 
 def container_log(folder: Path) -> Path:
-    """Write a log file that points to the container's log, where the job's output goes. Return its path."""
+    """Write a placeholder `output.log` for a job in a container, and return its path. Its one line tells the
+    reader that the job's output is in the container's own log.
+    """
     path = folder / "output.log"
     path.write_text(
         "This job's output is in its container's log: `kubectl logs`, `podman logs`, or srun's.\n"
@@ -58,10 +63,14 @@ class TargetContainer:
     placeholder: Placeholder
     owner: str
     interfaces: dict[str, list[str]] | None
-    """The container's addresses by interface; None if it uses its node's network."""
+    """The container's IP addresses, by network interface name; None if it uses its node's network
+    namespace.
+    """
     labels: dict[str, str] = field(default_factory=dict)
     ends: float | None = None
-    """When the container's allocation ends, in seconds since 1970; None if that is unknown."""
+    """When the Slurm allocation that the container runs in ends, in seconds since 1970; None if that is
+    unknown.
+    """
 
     @property
     def key(self) -> str:
@@ -80,8 +89,9 @@ class Standby:
     findings: list[dict[str, Any]] = field(default_factory=list)
     """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
     connects_early: bool = False
-    """Whether the standby's agent can set NCCL_RUNTIME_CONNECT=0, which makes NCCL connect ranks at start-up
-    instead of at first use. Ranks that differ in it hang, so all or none set it.
+    """Whether the standby's agent is new enough to set NCCL_RUNTIME_CONNECT=0 for the job, which makes NCCL
+    connect ranks at start-up instead of at first use. Ranks that differ in this variable hang, so it is set
+    only if all of the job's agents can set it.
     """
 
     @classmethod
@@ -102,14 +112,19 @@ class Standby:
 
 class StandbyRegistry:
     """The files that record which job each container on this node asks for, and which standbys are waiting.
-    Each is named after a process, and is void once that has exited.
+    Each file is named after a process, by pid and start time, and no longer counts once that process has
+    exited.
     """
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = state_dir / "standbys" / procfs.boot_id()
 
     def bind(self, init: int, job: str) -> str:
-        """Tie a container, named by its first process, to the first job it asks for. Returns that job."""
+        """Record that a container belongs to `job`, unless it has asked for another job before. Return the id
+        of the job that it belongs to.
+
+        :param init: the pid of the container's first process, which identifies the container.
+        """
         for old in make_private_dir(self._folder).glob("[0-9]*"):
             if not _process_alive(old):
                 old.unlink(missing_ok=True)
@@ -133,8 +148,8 @@ class StandbyRegistry:
         return [Standby.from_json(document) for document in found if document and document["job"] == job]
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
-        """Leave a waiting standby the answer to its request to start or restore its tree. The node with the
-        job's tree 0 decides that for all of the job's standbys.
+        """Write the file that tells a waiting standby to start its tree from the beginning, or why its job
+        won't run. The node with the job's tree 0 makes that decision for all of the job's standbys.
         """
         write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 

@@ -29,9 +29,9 @@ class StartRefusedError(CwError):
 
 
 def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:
-    """Convert findings to the form that a job's record stores.
+    """Convert the preflight findings of a job's start to the JSON objects that the job's record stores.
 
-    :param strict: the setting `strict_start`.
+    :param strict: the setting `strict_start`, which forbids starting a job that has findings.
     :raises StartRefusedError: there are findings, and `strict` is set.
     """
     found = [replace(one, evidence=one.evidence[:_LONGEST]) for one in merge_similar(findings)]
@@ -41,16 +41,16 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[di
 
 
 def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
-    """Parse the findings stored in a record or received from another node.
+    """Parse the preflight findings of a job's start, as stored in its record or received from another node.
 
-    :param place: the node or container, to be named in their evidence.
+    :param place: the node or container where they were found, to be added to each finding's text.
     """
     found = list(map(Finding.from_json, kept))
     return [one.at(place) for one in found] if place else found
 
 
 def warnings(job: str, kept: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return one warning line for each finding in a record."""
+    """Return a warning line for the user for each preflight finding that was recorded at a job's start."""
     loud = " IS NOT PROTECTED"
     lines = (f"warning: job {job}{loud if refusals([one]) else ''}: {one}" for one in from_record(kept))
     return [" ".join(line.split()) for line in lines]

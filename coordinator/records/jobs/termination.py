@@ -71,8 +71,9 @@ def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
 def wait_for_remaining_processes(store: JobStore, job: str) -> None:
     """Wait, for a limited time, until the processes of a job that has ended are gone.
 
-    A job ends with its root. The others keep their ports and connections until their memory is freed
-    (kernel/exit.c, do_exit), so a restore could not have those yet.
+    A job counts as ended when its root process exits. Its other processes keep their ports and connections
+    until the kernel has freed their memory (kernel/exit.c, do_exit), and until then a restore could not bind
+    those ports.
     """
     if not store.knows(job) or (view := store.find(job)).state is not JobState.ENDED or view.record.standby:
         return
@@ -97,9 +98,10 @@ def kill_root(record: JobRecord) -> None:
 
 
 def killed_on_purpose(record: JobRecord) -> bool:
-    """Return whether a job whose root process has just died was killed, or had its cw-init killed.
+    """Return whether a job whose root process has just died was killed rather than ending by itself: the root
+    died of SIGKILL or SIGTERM, or cw-init has recorded no exit status.
 
-    Waits up to two seconds, since a living cw-init writes the root's exit status in a moment.
+    Waits up to two seconds for cw-init to write that status.
     """
     deadline = time.monotonic() + _STATUS_SECONDS
     while (view := view_of(record)).state is JobState.RUNNING and time.monotonic() < deadline:

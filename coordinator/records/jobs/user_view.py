@@ -36,8 +36,8 @@ class JobIdTakenError(CwError):
 def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
     """Return whether an existing job prevents the owner `claimant` from using its id.
 
-    Another owner's job does so even after it has ended, unless the id begins with the name of both owners: a
-    user and a Kubernetes namespace may have the same name.
+    Another owner's job does, even after it has ended. The exception is an ended job whose id begins with the
+    name of both owners, which can happen if a user and a Kubernetes namespace have the same name.
     """
     if isinstance(job, JobView):
         name, owner, over = job.record.id, owner_of(job.record), not job.runs
@@ -102,7 +102,7 @@ class UserJobRecords(JobRecords):
         """Check that a job does not run, and that its id is not another owner's. Every start and restore
         calls this under the job's lock.
 
-        :raises JobIdTakenError: the id is another owner's: see :func:`blocks_id`.
+        :raises JobIdTakenError: another owner's job, running or ended, has this id.
         """
         if super().knows(job) and blocks_id(super().find(job), self._owner):
             raise JobIdTakenError(job=job)

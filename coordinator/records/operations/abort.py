@@ -29,8 +29,8 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
 _EXIT_TIMEOUT = timedelta(seconds=5)
-"""How long to wait for a coordinator's process to exit after its operation has ended. A program that uses our
-Python API does not exit then.
+"""How long to wait for a coordinator's process to exit after its operation has ended. There is a limit
+because a program that uses our Python API keeps running afterwards.
 """
 
 
@@ -101,10 +101,11 @@ def describe_outcome(record: dict[str, Any]) -> str:
 
 @contextmanager
 def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
-    """Yield a pidfd of the command that runs an operation, and whether it runs. If not, the operation has
-    ended.
+    """Yield a pidfd of the process that coordinates an operation, and True. If the operation has ended, yield
+    -1 and False.
 
-    :raises OperationElsewhereError, OperationPartError, OperationDiedError: the command is out of reach.
+    :raises OperationElsewhereError, OperationPartError, OperationDiedError: that process is on another
+        machine, the folder is only a participant's record, or the process died without recording an outcome.
     """
     record = read_record(folder)
     if is_node_part(folder.name):
@@ -203,8 +204,9 @@ def wait(folder: Path) -> dict[str, Any]:
 
 
 def _await(folder: Path, command: int) -> None:
-    """Wait until the command that leads an operation exits, or the operation has ended and the command stays
-    alive anyway.
+    """Wait until the process that coordinates an operation exits; `command` is its pidfd. If the process
+    lives on after the operation, as a program that uses our Python API does, return a few seconds after the
+    operation has ended.
     """
     gone = select.poll()
     gone.register(command, select.POLLIN)

@@ -1,5 +1,5 @@
-"""Deleting old operation records. Each job's newest is exempt from the limit on their number, so that a busy
-job or user can't displace it.
+"""Deletes old operation records from the state directory. Each job's newest record is exempt from the limit
+on the number of records, so that the many operations of one job or user can't push out another job's.
 """
 
 from __future__ import annotations
@@ -37,14 +37,17 @@ class OperationSummary(NamedTuple):
     job: str
     made_snapshot: bool
     written: int
-    """When the record was written, in nanoseconds since 1970. It orders the records of the same second."""
+    """When the operation's record was written, in nanoseconds since 1970. It orders operations whose ids,
+    which begin with the time, have the same second.
+    """
 
 
 def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX_JOBS) -> set[str]:
-    """Return the names of the operation records to keep: each job's newest, and that of the take of its
-    newest snapshot, which `recover` reads.
+    """Return the names of the operation records to keep for each job: its newest, and that of the take that
+    made its newest snapshot, which `cw-snapshot recover` reads.
 
-    Beyond `most_jobs` jobs, the oldest jobs of the owner with the most jobs are left out.
+    At most `most_jobs` jobs are covered. If there are more, the owner with the most jobs loses out first,
+    starting with the oldest job.
     """
     jobs: dict[tuple[str, str], list[str]] = {}
     for name in sorted(entries, key=lambda name: (_time(name), entries[name].written), reverse=True):
@@ -67,11 +70,12 @@ def expired_records(
     keep: Callable[[str], bool],
     newest: Collection[str] = (),
 ) -> list[str]:
-    """Return the records to delete: all but the newest `most`, and those older than `longest`.
+    """Return the names of the operation records to delete: all but the newest `most`, and those older than
+    `longest`.
 
-    :param names: the names of all records; names of any other form are ignored.
+    :param names: the names of all records; names that are not operation ids are ignored.
     :param keep: says whether to keep a record that would otherwise be deleted.
-    :param newest: records that are deleted only for their age, never for their number.
+    :param newest: records that are exempt from the limit `most`, and are deleted only for their age.
     """
     ours = sorted(name for name in names if _NAME.fullmatch(name))
     oldest = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
@@ -80,7 +84,9 @@ def expired_records(
 
 
 def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
-    """Delete old records; never that of a running operation. Best effort."""
+    """Delete the operation records beyond the newest `most`, or older than `longest`, but never that of a
+    running operation. File system errors are ignored.
+    """
     folder = records.operations_dir(state_dir)
 
     def runs(name: str) -> bool:
@@ -104,10 +110,10 @@ def _time(name: str) -> str:
 
 
 def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummary]:
-    """Return the summary of each finished operation, using an index file so that each record is read only
-    once.
+    """Return, by operation id, the fields of each finished operation that decide whether its record is kept.
 
-    Summaries never change, so the index needs no lock, and whatever it lacks is read again.
+    They are cached in one JSON file, so that each record is read only once. The cache needs no lock: these
+    fields never change, and whatever it lacks is read from the record again.
     """
     known: dict[str, OperationSummary] = {}
     with suppress(StateDamagedError, AttributeError, TypeError, ValueError):

@@ -91,9 +91,9 @@ class ProgressFile:
                 temporary.unlink(missing_ok=True)
 
     def close(self, *, remove: bool) -> None:
-        """Stop the writing thread, because the operation has ended.
+        """Stop the thread that writes the progress file, because the operation has ended.
 
-        :param remove: also delete the file, because the record has everything.
+        :param remove: also delete the file. It is not needed once the operation's outcome is in its record.
         """
         self._closed.set()
         self._changed.set()

@@ -47,13 +47,13 @@ class Operation:
     """The folder with the operation's record, and with its logs after a failure."""
     result: dict[str, Any] = field(default_factory=dict)
     unwritten: str = ""
-    """Why the record of the outcome could not be written; empty when it was."""
+    """The error message if the operation's outcome could not be written to its record; otherwise empty."""
     failure: BaseException | None = None
     """An error that a participant reported to the coordinator instead of raising it, kept for the audit
     trail.
     """
     node: str = field(default_factory=host)
-    """The node of a single-node operation."""
+    """The name of this node. Progress is reported under it unless the caller names another node."""
     _progress: ProgressFile = field(init=False)
 
     def __post_init__(self) -> None:
@@ -74,7 +74,8 @@ class Operation:
             write_json(self.folder / RECOVERABLE, document, durable=False)
 
     def keep_log(self, log: Path | None, error: BaseException | None) -> None:
-        """Save criu's log from the work folder, if there is one yet, and name it in the error.
+        """Copy criu's log from the operation's temporary folder to the folder of its record, and add the
+        copy's path to `error`. Do nothing if criu has written no log yet.
 
         Never raises, because the caller still has to resume the job.
         """
@@ -121,11 +122,12 @@ def operation(
     nodes: Sequence[str] | None = None,
     name: str | None = None,
 ) -> Iterator[Operation]:
-    """Record an operation from its beginning to its outcome.
+    """A context that records a take, restore or migration in the state directory and the audit trail, from
+    its beginning to its outcome.
 
-    :param details: the request: the command's `options` and any related fields.
-    :param nodes: the nodes it runs on; None for this one.
-    :param name: the name of an operation started elsewhere; None for a new one.
+    :param details: fields for the record that describe the request, such as the command's `options`.
+    :param nodes: the nodes that the operation runs on; None for this one.
+    :param name: the record's name, if the operation was started elsewhere; None generates a new id.
     """
     name = name or new_operation_id(kind)
     what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
@@ -204,7 +206,9 @@ def _exit_code(error: BaseException) -> int:
 
 
 def _write_outcome(op: Operation, record: dict[str, Any]) -> None:
-    """Write the final record. The operation's result stands even if this fails."""
+    """Write an operation's outcome to its record. A write error does not fail the operation: it is only noted
+    in `op.unwritten`.
+    """
     record["ended"] = now_text()
     record["phase"] = op._progress.phase_name
     record["result"] = op.result

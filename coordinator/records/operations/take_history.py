@@ -1,4 +1,6 @@
-"""Predictions for the next take, from this node's records of earlier takes."""
+"""Predicts the next take's throughput and corrects its estimated pause, from this node's records of earlier
+takes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ _MAX_RECORDS = 200
 _MEDIAN_TAKES = 5
 """How many recent takes go into the median measurements from which the next take is predicted."""
 _LEAST_FOR_RATE = 64 << 20
-"""The smallest take from which throughput is estimated, in bytes. Fixed costs dominate smaller ones."""
+"""The fewest bytes of memory that an earlier take must have read to count in the estimate of throughput.
+Fixed costs dominate smaller takes.
+"""
 _LEAST_FOR_FACTOR = 3
 """How many of a job's pauses must have been measured before they are used to correct its predicted pause. A
 single one may have hit a busy moment.
@@ -39,14 +43,14 @@ class PastTake:
     store_seconds: float
     """The seconds from the end of the pause to the commit."""
     pause_ratio: float | None
-    """The take's actual pause divided by the pause that was predicted for it, before that prediction was
-    corrected by earlier takes. None if the two can't be compared.
+    """The take's actual pause divided by the pause that the cost model predicted, before any correction from
+    earlier takes. None if the two can't be compared, as when the pause included copying GPU memory.
     """
     gpu_pace: float | None = None
     """The seconds per byte that copying GPU memory to the host and back took."""
     nccl_seconds: float | None = None
-    """The seconds of the pause that NCCL needed: from blocking its calls until the GPUs were locked, plus
-    from their release until NCCL had reconnected.
+    """How many seconds of the take's pause were spent on NCCL: from blocking its calls until the GPU driver
+    had blocked all of the job's CUDA calls, plus from unblocking those until NCCL had reconnected.
     """
 
 
