@@ -152,7 +152,7 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
 @click.option("--unconfirmed", is_flag=True, help="The scheduler does not learn that the node is off.")
 @click.argument("node")
 def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: str) -> None:
-    """Cut a node's power: silent links, dead processes, no cache."""
+    """Simulate a power loss: cut a node's links, kill its processes, and erase its cache."""
     _change(context, name, node, lambda lab: lab.kill(node, confirmed=not unconfirmed))
 
 

@@ -74,13 +74,6 @@ def check_file(path: Path) -> None:
 
     :raises UntrustedPathError: any user could have written it.
     :raises OSError: it does not exist.
-    @@ coordinator/cache/node_cache.py:(DURABLE, SUPERSEDED, IDLE, PARTNER)
-    The names of the flag files in a cached snapshot's folder.
-
-    - `durable`: the snapshot was committed in the repository.
-    - `superseded`: a newer snapshot of the job was committed, so this one may be evicted.
-    - `idle`: the job has left this node, so the snapshot may be evicted.
-    - `partner`: the job did not run here, and this node only holds a second copy.
     """
     real = check_parents(path)
     seen = real.stat()

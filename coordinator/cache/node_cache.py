@@ -28,9 +28,12 @@ if TYPE_CHECKING:
 
 PIN = "pin.json"
 DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
-"""The names of the flag files in a cached snapshot's folder. `durable`: the snapshot was committed.
-`superseded`: a newer one was. `idle`: the job has left this node. `partner`: the job did not run here, and
-this node only holds a second copy.
+"""The names of the flag files in a cached snapshot's folder.
+
+- `durable`: the snapshot was committed in the repository.
+- `superseded`: a newer snapshot of the job was committed, so this one may be evicted.
+- `idle`: the job has left this node, so the snapshot may be evicted.
+- `partner`: the job did not run here, and this node only holds a second copy.
 """
 _OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|manifests)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")

@@ -40,8 +40,8 @@ _Replies = Mapping[str, WitnessReply]
 class TooFewWitnessesError(CwError):
     """A lease needs at least 3 witnesses, or one dead node would end the job; the cluster has {witnesses}.
 
-    Fix: add nodes to the cluster file, and to its `witnesses`. A witness needs only an agent. A snapshot
-    can do without: `cw-snapshot restore --no-lease`.
+    Fix: add nodes to the cluster file, and to its `witnesses`. A witness needs only an agent. To restore a
+    snapshot without its lease: `cw-snapshot restore --no-lease`.
     """
 
     code = "too-few-witnesses"

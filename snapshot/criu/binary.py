@@ -196,9 +196,6 @@ def find_criu() -> Criu:
 
     :raises CriuMissingError: none is usable; the error says what is wrong with each one that was found.
     :raises UnusablePathError: the path of our libraries has a space or a colon, so criu can't preload them.
-    @@ snapshot/criu/images.py:(FD_REG, FD_MEMFD)
-    criu's type numbers for a descriptor of a regular file and of a memfd (criu/images/fdinfo.proto,
-    fd_types).
     """
     with suppress(NativePartsMissingError):  # reported where they are needed
         if re.search("[ :]", str(folder := native_dir())):

@@ -44,7 +44,9 @@ MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
 FD_REG, FD_MEMFD = 1, 18
-"""Types of descriptors (criu/images/fdinfo.proto, fd_types)."""
+"""criu's type numbers for a descriptor of a regular file and of a memfd (criu/images/fdinfo.proto,
+fd_types).
+"""
 _OPEN_FOR_WRITING = bytes([10 << 3, os.O_RDWR])
 """The protobuf bytes of the field `fdflags` = O_RDWR, by which an mm image marks a mapping whose file is open
 for writing. O_WRONLY can't occur: mmap needs a file that is open for reading, too.

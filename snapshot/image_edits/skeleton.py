@@ -170,9 +170,6 @@ def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
 
     Our plugin in criu has done the same to the live threads (criu_cow_c/base/rewind.h). x86_64 only, where
     the `syscall` instruction has two bytes.
-    @@ snapshot/image_edits/skeleton.py:(_TASK_ALIVE, _TASK_STOPPED)
-    The values of `task_state` in criu's core images for a running and a stopped process
-    (criu/include/proc_parse.h and images/core.proto).
     """
     for tid in tids:
         path = folder / f"core-{tid}.img"
@@ -186,7 +183,9 @@ def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
 
 
 _TASK_ALIVE, _TASK_STOPPED = 1, 3
-"""criu/include/proc_parse.h and images/core.proto, task_state."""
+"""The values of `task_state` in criu's core images for a running and a stopped process
+(criu/include/proc_parse.h and images/core.proto).
+"""
 
 
 def mark_stopped(folder: Path) -> None:

@@ -53,8 +53,5 @@ def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
 def describe_first(holders: Iterable[DescriptorHolder], unknown: str = "an unknown process") -> str:
     """Return a text such as "by pid 12 (python) fd 3" for the first of these descriptors, to say in a finding
     who has a file or socket open.
-    @@ snapshot/kernel/injected_calls.py:(_ARGUMENTS, _WORDS)
-    The format of a request to our program that injects system calls (criu_cow_c/tools/inject_calls.c): the
-    number of a call's arguments, and the 128 bytes that its pointer argument points to.
     """
     return f"by {next(iter(holders), unknown)}"

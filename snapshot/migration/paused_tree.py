@@ -43,7 +43,7 @@ class TreeDisturbedError(CwError):
 
 
 class TreeLingersError(CwError):
-    """Process {pid} was killed but has not exited. It will not run again; its connections stay locked.
+    """Process {pid} was killed but has not exited. It will not run again; its connections stay blocked.
 
     Fix: `ps -eo pid,stat,wchan` shows what it waits for, usually a file system that hangs.
     """

@@ -6,7 +6,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 
 class TreeChangedError(CwError):
-    """The dumped tree is not the one that was stopped; the job keeps running.
+    """criu dumped other processes than those that the take had stopped; the job keeps running.
 
     Fix: find out what resumes or kills the job's processes during the pause.
     """

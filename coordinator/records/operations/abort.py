@@ -65,7 +65,7 @@ class OperationElsewhereError(CwError):
 
 
 class OperationPartError(CwError):
-    """{operation} is a node's part of operation {whole}, which has its own command.
+    """{operation} is one node's part of operation {whole}, which another process coordinates.
 
     Fix: name {whole}, on the machine where its command runs.
     """

@@ -78,11 +78,6 @@ def must_inherit(label: SecurityLabel | None) -> bool:
 def hidden_from_criu(module: str) -> str:
     """Return why a criu that sees our mounts would not detect that AppArmor or SELinux is active (criu/lsm.c,
     kerndat_lsm); empty if it would.
-    @@ snapshot/kernel/access/rights.py:(SETGID, SETUID, SYS_PTRACE)
-    The bit masks of CAP_SETGID, CAP_SETUID and CAP_SYS_PTRACE (linux/capability.h).
-    @@ snapshot/kernel/access/rights.py:(_DETACH, _SEIZE, _INTERRUPT, _GET_FILTER)
-    The request numbers of PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER
-    (linux/ptrace.h).
     """
     if module == APPARMOR:
         return "" if (_ROOT / "sys/kernel/security/apparmor").exists() else "securityfs is not mounted"

@@ -18,10 +18,12 @@ from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import procfs
 
 SETGID, SETUID, SYS_PTRACE = 1 << 6, 1 << 7, 1 << 19
-"""linux/capability.h."""
+"""The bit masks of CAP_SETGID, CAP_SETUID and CAP_SYS_PTRACE (linux/capability.h)."""
 
 _DETACH, _SEIZE, _INTERRUPT, _GET_FILTER = 17, 0x4206, 0x4207, 0x420C
-"""linux/ptrace.h."""
+"""The request numbers of PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER
+(linux/ptrace.h).
+"""
 _INSTRUCTION_BYTES, _MOST_INSTRUCTIONS = 8, 4096
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""

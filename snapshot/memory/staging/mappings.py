@@ -1,7 +1,5 @@
 """Laying out staging mappings: anonymous mappings in a restoring criu that each hold the pages of one address
 range of a job's process, until that process is forked and moves them into place with mremap(2).
-@@ snapshot/memory/staging/mappings.py:(_VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE)
-Bits of a mapping's `status` field in criu's images (criu/include/image.h).
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from cw_snapshot.snapshot.memory.staging.remap_table import huge_page_bytes
 
 _MAP_NORESERVE = 0x4000
 _VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
-"""criu/include/image.h."""
+"""Bits of a mapping's `status` field in criu's images (criu/include/image.h)."""
 _STRICT_OVERCOMMIT = 2
 _NEWEST_CRIU = (4, 2)
 """The newest criu version with which we restore pages by mremap(2) instead of copying them, which relies on

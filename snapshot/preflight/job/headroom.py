@@ -45,7 +45,7 @@ class NoRoomToCopyError(CwError):
     """No shadow could be made, and the pages of the job do not fit into the memory that is left ({needed} MiB
     needed, {available} MiB available); the job keeps running.
 
-    Fix: see `take --plan` for why no shadow could be made; raise that limit.
+    Fix: see `take --plan` for why no shadow could be made, and raise the limit that it names.
     """
 
     code = "no-room-to-copy"
