@@ -114,7 +114,7 @@ def test_pages_are_poured_where_address_space_is_limited(engine: Engine) -> None
 @pytest.mark.parametrize("fault", ["unmarked", "misnamed"])
 def test_nothing_runs_if_criu_and_the_table_disagree(engine: Engine, fault: str) -> None:
     with rebuilt(engine, fault) as (_, report):
-        assert report.get("error") == "AdoptionFailedError", report
+        assert report.get("error") == "RemapFailedError", report
 
 
 @pytest.mark.parametrize("room", [True, False])

@@ -20,9 +20,9 @@ STORES_IN_THE_PAUSE = """
 import time
 from cw_snapshot.cli import main
 from cw_snapshot.snapshot.kernel import cgroups
-from cw_snapshot.snapshot.take.tree_take import TreeTake as NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 cgroups.pids_of = lambda _: [cgroups.PidsGroup("/pod", limit=99, tasks=2, peak=99, keeps_shadows=True)]
-NodeTake.page_streams = lambda node, streams=NodeTake.page_streams: time.sleep(8) or streams(node)
+TreeTake.page_streams = lambda node, streams=TreeTake.page_streams: time.sleep(8) or streams(node)
 main.run()
 """
 

@@ -19,7 +19,7 @@ with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as init:
     told = dict.fromkeys(("own", "aliases", "connections", "retired"), [])
     told |= {"moves": {}, "former": None, "here": ["10.0.0.3"]}
     told["redirects"] = [["tcp", "10.0.0.2", 7000, "10.0.0.3"]]
-    routes.Routes("job", 0, init.pid).switch(told)
+    routes.TreeRoutes("job", 0, init.pid).switch(told)
     folder, tables = route_records.folder_of(init.pid), nft.tables
     assert tables()
 
@@ -30,7 +30,7 @@ with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as init:
         return tables()
 
     nft.tables = after_its_end
-    routes.tend()
+    routes.maintain()
     print(tables())
 """
 

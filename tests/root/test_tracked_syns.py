@@ -23,9 +23,11 @@ clients = {port: socket.socket() for port in (1, 2)}
 for port, client in clients.items():
     client.setblocking(False); client.connect_ex(('127.0.0.2', port))
 nft.apply('add rule ip test once drop')  # a repeated SYN would be tracked anew
-dialling = sorted((one[:4] for one in tcp_diag.sockets(tcp_diag.State.SYN_SENT)), key=lambda ends: ends[3])
+waiting = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
+dialling = sorted((one[:4] for one in waiting), key=lambda ends: ends[3])
 conntrack.forget_leading_to({'127.0.0.2'}, dialling)
-print(Path('/proc/sys/net/netfilter/nf_conntrack_count').read_text(), conntrack.answers(6, dialling[1])[0])
+print(Path('/proc/sys/net/netfilter/nf_conntrack_count').read_text(), end=" ")
+print(conntrack.reply_endpoints(6, dialling[1])[0])
 """
 
 
