@@ -55,6 +55,18 @@ def import_all() -> None:
     assert len(os.listdir("/proc/self/task")) == 1, "an import has started a thread"
 
 
+def calibrate_once() -> None:
+    """Measure this machine's speed here, for all forks.
+
+    A machine does so rarely, but every test has a new state directory, and would spend a third of each take's
+    processor time on it.
+    """
+    from cw_snapshot.snapshot.cost import calibration
+
+    measured = calibration.measure()
+    calibration.measure = lambda: measured
+
+
 def serve(listener: socket.socket, own: list[object]) -> tuple[str, list[str], dict, list[int]]:
     """Fork for each client. Returns only in a fork: the client's request, and its streams."""
     forks: dict[int, tuple[int, socket.socket]] = {}  # by pidfd
@@ -196,6 +208,7 @@ def main() -> None:
     own = unchangeable(os.getpid(), os.environb)
     gc.disable()
     import_all()
+    calibrate_once()
     gc.freeze()
     gc.enable()
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
