@@ -169,7 +169,7 @@ def test_hostile_modules_where_the_command_is_started(engine: Engine) -> None:
     for words in (["--version"], ["ps", "--json"], ["list", "--json"], ["doctor", "--json"]):
         done = engine.run(*words, cwd=hostile, env=environment)
         assert done.code in (0, 20), done.err
-        assert "hostile" not in done.out + done.err
+        assert "hostile code ran" not in done.out + done.err
     # The job itself gets the environment as it is: it is the user's business.
     engine.ok(
         "run", "--job-id", "there", "--", PYTHON, "-I", "-u", "-c", COUNTER, cwd=hostile, env=environment
