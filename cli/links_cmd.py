@@ -92,18 +92,18 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     uses, silent = _query_links(context, job)
     if not watch:
         _print_notes(silent, uses)
-        verdict = _find_straggler(context, job, last, silent)
+        waited_for = _find_straggler(context, job, last, silent)
         found = [use.to_json() for use in uses]
-        document = {"job": job, "links": found, "silent": silent, "waits_for": verdict.to_json()}
-        context.answer("links", document, lambda: _print(uses, {}, verdict))
+        document = {"job": job, "links": found, "silent": silent, "waits_for": waited_for.to_json()}
+        context.answer("links", document, lambda: _print(uses, {}, waited_for))
         return
     asked = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
-        verdict = _find_straggler(context, job, last, silent)
+        waited_for = _find_straggler(context, job, last, silent)
         click.clear()
         _print_notes(silent, uses)
-        _print(uses, rates, verdict)
+        _print(uses, rates, waited_for)
         sys.stdout.flush()
         if nobody_reads():
             return
@@ -139,7 +139,7 @@ def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
         note("no process of this job uses the net plugin")
 
 
-def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verdict: Straggler) -> None:
+def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], waited_for: Straggler) -> None:
     rows = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
@@ -160,15 +160,18 @@ def _print(uses: list[NicUse], rates: Mapping[tuple[str, int, str], float], verd
             )
         )
     print_table(_HEADS, rows)
-    click.echo("\n".join(["", *_straggler_lines(verdict)]))
+    click.echo("\n".join(["", *_straggler_lines(waited_for)]))
 
 
-def _straggler_lines(verdict: Straggler) -> list[str]:
+def _straggler_lines(waited_for: Straggler) -> list[str]:
     who = {
-        "rank": f"rank {verdict.rank}" + ("" if verdict.node == LOCAL_NODE else f" on {verdict.node}"),
-        "node": f"node {verdict.node}",
-        "link": f"link {verdict.link}",
+        "rank": f"rank {waited_for.rank}"
+        + ("" if waited_for.node == LOCAL_NODE else f" on {waited_for.node}"),
+        "node": f"node {waited_for.node}",
+        "link": f"link {waited_for.link}",
         "none": "nobody",
         "unknown": "unknown",
-    }[verdict.kind]
-    return [printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in verdict.evidence))]
+    }[waited_for.kind]
+    return [
+        printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in waited_for.evidence))
+    ]

@@ -70,7 +70,7 @@ def write_status_page(
         sys.stdout.buffer.write(render(found))
         return
     size = write_private(render(found), target, force=force)
-    at_risk = [verdict.job.id for verdict in found.jobs if verdict.level is RiskLevel.RISK]
+    at_risk = [rated.job.id for rated in found.jobs if rated.level is RiskLevel.RISK]
     context.emit(
         "report-html",
         {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread},

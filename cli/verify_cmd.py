@@ -76,8 +76,8 @@ def print_problems(problems: Sequence[CwError], *, marked: bool, everything: boo
 
 
 def _print(result: VerifyResult, *, marked: bool) -> None:
-    verdict = "is DAMAGED" if result.harmed else "is sound"
-    click.echo(f"{result.ref.job}/{result.ref.snapshot} {verdict}")
+    health = "is DAMAGED" if result.harmed else "is sound"
+    click.echo(f"{result.ref.job}/{result.ref.snapshot} {health}")
     click.echo(
         f"  {result.manifests} manifests, {result.packs} packs, {result.chunks} chunks; "
         f"{result.chunks_read} chunks read back ({size_text(result.bytes_read)})"

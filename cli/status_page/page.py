@@ -89,7 +89,7 @@ def _cost(node_seconds: float) -> str:
 
 
 def _headline(found: StatusOverview) -> tuple[RiskLevel, str]:
-    levels = [verdict.level for verdict in found.jobs]
+    levels = [rated.level for rated in found.jobs]
     if found.unread and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, "Some facts are missing"
     worst = min(levels, default=RiskLevel.OVER)
@@ -112,8 +112,8 @@ def _figure(label: str, value: str, remark: str) -> Html:
 
 
 def _totals(found: StatusOverview) -> Html:
-    live = [verdict for verdict in found.jobs if verdict.job.may_run]
-    unknown = sum(verdict.loss is None for verdict in live)
+    live = [rated for rated in found.jobs if rated.job.may_run]
+    unknown = sum(rated.loss is None for rated in live)
     cost = "unknown" if live and unknown == len(live) else _cost(sum(v.node_seconds for v in live))
     ended = [op for v in found.jobs for op in v.job.operations if not op.runs and found.at - op.at < 86400]
     remark = f"leaves out {_count(unknown, 'job')} with an unknown loss" if unknown else "if it hit every job"
@@ -133,9 +133,7 @@ def _running(found: StatusOverview) -> Iterator[Html]:
     rows = [
         tag(
             "p.operation",
-            tag(
-                "span", tag("b", verdict.job.id), f" {op.kind} · {op.text or 'starting'}", tag("small", op.id)
-            ),
+            tag("span", tag("b", rated.job.id), f" {op.kind} · {op.text or 'starting'}", tag("small", op.id)),
             tag("span.dim", f"begun {_span(found.at - op.at)} ago", " elsewhere" * (op.outcome != "running")),
             tag(
                 "label.dim",
@@ -145,8 +143,8 @@ def _running(found: StatusOverview) -> Iterator[Html]:
             if op.seen
             else "",
         )
-        for verdict in found.jobs
-        for op in verdict.job.operations
+        for rated in found.jobs
+        for op in rated.job.operations
         if op.runs
     ]
     if rows:
@@ -183,7 +181,7 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     axis = tag("small.axis", tag("span", f"{_span(window)} ago"), tag("span", "now"))
     heads = tag("div.heads", *(tag("small", t) for t in ("Job", "Would lose", "Newest good snapshot")), axis)
     for level, title in _TITLES.items():
-        if rows := [_job(verdict, found.at, window) for verdict in found.jobs if verdict.level is level]:
+        if rows := [_job(rated, found.at, window) for rated in found.jobs if rated.level is level]:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
         if level is RiskLevel.RISK:
@@ -191,22 +189,22 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     yield tag("p.dim", "No job matches.", id="nothing", hidden="")
 
 
-def _job(verdict: Risk, now: float, window: int) -> Html:
-    job, newest, events = verdict.job, verdict.job.newest, _events(verdict.job)
+def _job(rated: Risk, now: float, window: int) -> Html:
+    job, newest, events = rated.job, rated.job.newest, _events(rated.job)
     nodes = _count(len(job.nodes), "node") if job.nodes else ""
     about = " · ".join(filter(None, (job.state, nodes, job.stats.policy and f"policy {job.stats.policy}")))
     loss, age = ("unknown" if job.may_run else "-", ""), ("unknown" if job.snapshots is None else "none", "")
-    if verdict.loss is not None:
-        loss = _span(verdict.loss), _cost(verdict.node_seconds) if len(job.nodes) > 1 else ""
+    if rated.loss is not None:
+        loss = _span(rated.loss), _cost(rated.node_seconds) if len(job.nodes) > 1 else ""
     if newest is not None:
         pause = "" if newest.pause is None else f" · {_pause(newest.pause)} pause"
         age = f"{_span(now - newest.at)} ago", _size(newest.seen) + pause
     summary = tag(
         "summary",
-        tag("span.name", tag("b", job.id), tag("small", about), tag("span.why", "; ".join(verdict.reasons))),
+        tag("span.name", tag("b", job.id), tag("small", about), tag("span.why", "; ".join(rated.reasons))),
         _figure("Would lose", *loss),
         _figure("Newest good snapshot", *age),
-        _timeline(events, verdict.loss, now, window),
+        _timeline(events, rated.loss, now, window),
     )
     more = tag("div.more", tag("dl", *_facts(job, now)), _history(events) if events else "")
     return tag("details.job", summary, more, id=f"job-{job.id}")

@@ -39,7 +39,7 @@ class StragglerMonitor:
 
     def check(self) -> Straggler:
         """Look for the rank, node or link that slows the job, in the time since the last check that reached a
-        verdict, so that no evidence counts twice.
+        result, so that no evidence counts twice.
         """
         now = time.monotonic()
         seconds = min(now - self._since, _LONGEST_SECONDS)

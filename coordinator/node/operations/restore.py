@@ -215,14 +215,14 @@ class RestoreParticipant(Participant):
         families = {name: sizes.pop(name) for name in list(sizes) if is_worth_staging(name, sizes[name])}
         reader.restore_pages(node.image_sinks(sizes), threads=self._settings.threads)
 
-        def pour(record: FileRecord, target: int) -> None:
+        def write_stored(record: FileRecord, target: int) -> None:
             sink = FileSink(target, sizes[record.carried])
             try:
                 reader.restore_pages({record.carried: sink}, threads=self._settings.threads)
             finally:
                 sink.close()
 
-        node.prepare(pour, self._request.snapshot)
+        node.prepare(write_stored, self._request.snapshot)
         if families:
             alone = self._prefetcher.paused() if self._prefetcher else nullcontext()
             with node.family_sinks(families) as sinks, alone:

@@ -18,8 +18,8 @@ def patch_images(folder: Path) -> list[Finding]:
     """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
-    mended = [patch_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
-    if any(mended):
+    patched = [patch_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
+    if any(patched):
         images.store(path, entries)
     return []
 
