@@ -16,7 +16,7 @@ STEPS = """
 export CW_SNAPSHOT_STATE_DIR=$PWD/state CW_SNAPSHOT_REPOSITORY=$PWD/repository PATH=$PWD/venv/bin:$PATH
 cw-snapshot setup-criu
 cw-snapshot repo init
-cw-snapshot doctor
+cw-snapshot doctor --fix  # a killed test may have left something
 cw-snapshot run --job-id count -- sh -c 'i=0; while :; do echo $((i += 1)); sleep 0.1; done'
 trap 'cw-snapshot stop count' EXIT
 cw-snapshot take count
