@@ -86,7 +86,15 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 @click.group(
     cls=LazyGroup,
     sections=SECTIONS,
-    suggestions={"snapshot": "take", "checkpoint": "take"},
+    suggestions={
+        "snapshot": "take",
+        "checkpoint": "take",
+        "jobs": "ps",
+        "kill": "stop",
+        "init": "repo init",
+        "prune": "repo prune",
+        "help": "--help",
+    },
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.option(
@@ -100,8 +108,8 @@ def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
 def main() -> None:
     """Transparent snapshots of running training jobs.
 
-    Take a snapshot while the job runs: the job pauses for milliseconds and needs no changes. Restore it later
-    at exactly the same step.
+    Take a snapshot while the job runs: the job needs no changes, and pauses for milliseconds, or for seconds
+    if it uses GPUs. Restore it later at exactly the same step.
     """
 
 

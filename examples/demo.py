@@ -208,7 +208,7 @@ def show(demo: Demo, stack: ExitStack) -> None:
         folder.mkdir()
     print("\n-- five nodes, each with two NICs and an agent")
     stack.callback(clean_up, demo)
-    demo.command("lab", "up", "--nodes", "5", "--nics", "2", "--lab", demo.lab)
+    demo.command("lab", "up", "--node-count", "5", "--nic-count", "2", "--lab", demo.lab)
     demo.command("repo", "init", show=False)
 
     print("\n-- the training, undisturbed: 2 nodes, 2 ranks, 4 loader workers, dropout, shared memory")

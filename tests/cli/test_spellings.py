@@ -76,7 +76,8 @@ def test_former_modes_are_hidden(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "meant"), [("snapshot", "take"), ("checkpoint", "take"), ("restor", "restore")]
+    ("word", "meant"),
+    [("prune", "repo prune"), ("snapshot", "take"), ("checkpoint", "take"), ("restor", "restore")],
 )
 def test_suggestions(run: Run, word: str, meant: str) -> None:
     done = run(word, "llama")
