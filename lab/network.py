@@ -5,6 +5,7 @@ the cables.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -28,6 +29,10 @@ _NODE_SETTINGS = (
     ("net.ipv4.conf.all.arp_ignore", "1"),
     ("net.ipv4.conf.all.arp_announce", "2"),
 )
+_CARRIER_SECONDS = 10
+"""How long a repair waits for the bridge to notice a link's carrier. The kernel reports carriers from a work
+queue, at times only once a second (net/core/link_watch.c).
+"""
 
 
 class NoSuchNicError(CwError):
@@ -163,7 +168,13 @@ def repair(plan: LabTopology, node: LabNode, nic: str) -> None:
     """Restore a link that :func:`cut` has cut, in either way."""
     port = _port(node, nic)
     namespaces.ip("-n", plan.switch, "link", "set", port.name, "up")
-    _set_forwarding(plan, port, on=True)
+    deadline = time.monotonic() + _CARRIER_SECONDS
+    while True:
+        try:
+            return _set_forwarding(plan, port, on=True)
+        except namespaces.IpFailedError:  # "Network is down", until the bridge has noticed the carrier
+            if time.monotonic() > deadline:
+                raise
 
 
 def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
