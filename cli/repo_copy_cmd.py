@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.encryption.keys import Secret
     from cw_snapshot.storage.format.commit import SnapshotRef
     from cw_snapshot.storage.interfaces import ChunkBroker
-    from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
+    from cw_snapshot.storage.write.stats import WriteStats
+    from cw_snapshot.storage.write.writer import TreeWriter
 
 _file = GivenPath()
 
@@ -144,7 +145,7 @@ def copy_command(
     from cw_snapshot.coordinator.node.operations.upload import share_memory, tree_writer
     from cw_snapshot.coordinator.protocol.messages.summary import summary_of
     from cw_snapshot.storage.write.copier import SnapshotCopier
-    from cw_snapshot.storage.write.writer import WriteStats
+    from cw_snapshot.storage.write.stats import WriteStats
 
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)

@@ -34,7 +34,7 @@ _MOVED = {
     "Pace": ("snapshot.cost.predict", "Calibration"),
     "Rates": ("snapshot.cost.predict", "MeasuredRates"),
     "PluginStats": ("snapshot.memory.shadows.journal", "PluginStats"),
-    "WriteStats": ("storage.write.writer", "WriteStats"),
+    "WriteStats": ("storage.write.stats", "WriteStats"),
 }
 """The present module and name of each class that an older agent's pickled `TakeReport` refers to, by its old
 class name.

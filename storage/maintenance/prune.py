@@ -51,7 +51,7 @@ from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, Prun
 from cw_snapshot.storage.maintenance.repack import repack
 from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
-from cw_snapshot.storage.write.writer import WriterSizes
+from cw_snapshot.storage.write.stream_writer import WriterSizes
 
 GRACE = timedelta(days=1)
 _DELETERS = 8

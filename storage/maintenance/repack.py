@@ -21,7 +21,7 @@ from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, run_worker
 from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import PackRead, ReadLimits, chunk_table, plan_reads
 from cw_snapshot.storage.write.pack_uploader import PackUploader
-from cw_snapshot.storage.write.writer import WriterSizes
+from cw_snapshot.storage.write.stream_writer import WriterSizes
 
 
 @dataclass(frozen=True)

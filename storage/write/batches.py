@@ -102,6 +102,19 @@ class BatchResult:
     frames: list[Frame]
 
 
+@dataclass(frozen=True)
+class StoredStream:
+    """How one file or one process's memory was cut into chunks."""
+
+    name: str
+    size: int | None
+    """Bytes, for a file; None for memory."""
+    extents: Extents
+    """The runs of pages in address order. Their field `chunk` is `ZERO` for zero pages, and otherwise 0."""
+    ids: Ids
+    """The chunk id of each run that is not `ZERO`, in order."""
+
+
 @dataclass
 class StreamState:
     """The progress of storing one file or one process's memory. Hold the lock `PipelineMonitor.changed` to
@@ -132,25 +145,16 @@ class StreamState:
     cuts: list[ChunkBoundaries] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
 
-    def all_ids(self) -> Ids:
-        """Return the ids of the chunks of this file or process memory in address order, repeats included."""
-        ids = self._in_address_order(self.ids)
-        return ids_from_bytes(b"".join(ids))
-
-    def extents(self, chunks: NDArray[np.int64]) -> Extents:
-        """Return the manifest's runs of pages for this file or process memory, in address order. `chunks`
-        has, for each run that is not all zero, the position of its chunk in the manifest's list.
-        """
-        extents = np.empty(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
-        if not len(extents):
-            return extents
-        ordered = self._in_address_order(self.cuts)
-        zero = np.concatenate([cuts.zero for cuts in ordered])
-        extents["start"] = np.concatenate([cuts.start for cuts in ordered])
-        extents["pages"] = np.concatenate([cuts.pages for cuts in ordered])
-        extents["chunk"][zero] = ZERO
-        extents["chunk"][~zero] = chunks
-        return extents
+    def stored(self) -> StoredStream:
+        """Return the stream's runs of pages and chunk ids in address order. Call it once all is appended."""
+        extents = np.zeros(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
+        if len(extents):
+            ordered = self._in_address_order(self.cuts)
+            extents["start"] = np.concatenate([cuts.start for cuts in ordered])
+            extents["pages"] = np.concatenate([cuts.pages for cuts in ordered])
+            extents["chunk"][np.concatenate([cuts.zero for cuts in ordered])] = ZERO
+        ids = ids_from_bytes(b"".join(self._in_address_order(self.ids)))
+        return StoredStream(self.name, self.size, extents, ids)
 
     def _in_address_order(self, batches: list[T]) -> list[T]:
         return batches[self.turn :] + batches[: self.turn]

@@ -20,7 +20,8 @@ from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.read.sequential import ReadAheadLimits, SequentialReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.safe_commit import add_commit_safely
-from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
+from cw_snapshot.storage.write.stats import WriteStats
+from cw_snapshot.storage.write.writer import TreeWriter
 
 _LANE = "copy"
 """The label (`lane`) under which a snapshot's copy stores all its files and process memories. Data with the

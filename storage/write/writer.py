@@ -1,10 +1,7 @@
 """Storing a tree's files and process memories (streams) as packs, an index object and a manifest.
 
-    caller's thread   read a buffer of pages, find its chunks             (buffers from a pool)
-    worker threads    hash, ask the `ChunkBroker` which chunks we must store, compress those
-                      append them to the stream's open pack, in the order read
-    uploader threads  hash and store full packs, and now and then a provisional index of them
-    finish            index, then manifest
+`stream_writer.py` makes the packs. While they are stored, a provisional index of them is written now and
+then. The index and the manifest follow at the end.
 
 The data becomes a snapshot only when a commit names the manifest. A failure leaves unreferenced data, and the
 next take reuses the indexed part.
@@ -13,125 +10,31 @@ next take reuses the indexed part.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
 from types import TracebackType
 from typing import Any
 
 import numpy as np
 
-from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import MemoryBudgetError, StoppedError
-from cw_snapshot.storage.format.chunk_ids import chunk_id, unique_ids
-from cw_snapshot.storage.format.chunker import ChunkerParams
-from cw_snapshot.storage.format.codec import Compressor
+from cw_snapshot.storage.format.chunk_ids import unique_ids
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.manifest import (
+    ZERO,
     Manifest,
     ManifestRef,
     ManifestStream,
-    check_stream_name,
     encode_manifest,
     join_zero_extents,
 )
-from cw_snapshot.storage.format.packs import Frame, pack_capacity
-from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
-from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, page_buffer, split_runs
-from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, WorkerPool, WorkQueue
+from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
+from cw_snapshot.storage.pipeline import PipelineMonitor
 from cw_snapshot.storage.write.batches import (
-    BatchResult,
-    Buffer,
-    ChunkedBuffer,
-    StreamState,
-    buffer_size,
-    read_batches,
+    StoredStream,
 )
 from cw_snapshot.storage.write.index_writer import IndexWriter
-from cw_snapshot.storage.write.pack_uploader import PackUploader
-
-
-@dataclass(frozen=True)
-class WriterSizes:
-    """The sizes of a writer's reads and packs. Only tests need other values than the defaults."""
-
-    read_unit: int = 8 << 20
-    """Bytes that are read and chunked at once; whole pages."""
-    pack_target: int = 32 << 20
-    """The size in bytes of compressed chunks at which a pack is closed and uploaded."""
-    pack_entries: int = 8192
-    """A pack is closed at this many chunks, however small they are."""
-    uploaders: int = 2
-    """The number of threads that upload full packs."""
-
-
-@dataclass(frozen=True)
-class WriteStats:
-    """How many bytes and chunks of a tree its `TreeWriter` has processed so far. All sizes but `stored_bytes`
-    are uncompressed.
-    """
-
-    seen_bytes: int = 0
-    zero_bytes: int = 0
-    known_bytes: int = 0
-    """The uncompressed size of the chunks that the repository already had."""
-    peer_bytes: int = 0
-    """The uncompressed size of the chunks that another node stores in this operation, or that occurred
-    earlier in this tree.
-    """
-    new_bytes: int = 0
-    """The uncompressed size of the chunks that this writer stored."""
-    stored_bytes: int = 0
-    """The compressed size of the chunks that this writer stored."""
-    chunks: int = 0
-    """The number of chunks seen. A chunk that occurs twice counts twice."""
-    new_chunks: int = 0
-
-    def plus(self, other: WriteStats) -> WriteStats:
-        names = (field.name for field in fields(self))
-        return WriteStats(**{name: getattr(self, name) + getattr(other, name) for name in names})
-
-
-@dataclass(frozen=True)
-class BufferCounts:
-    """The numbers of read buffers and pack buffers that fit in a memory budget."""
-
-    batches: int
-    packs: int
-
-
-_BATCHES_PER_THREAD = 4
-"""The most buffers of pages for each thread that hashes and compresses: one is processed, one is being
-filled, and two wait. More would stay unused.
-"""
-
-
-def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """Divide a memory budget of `budget` bytes into buffers for reading pages and buffers for building packs,
-    and return the number of each, at least two. Reading gets half of the budget, or less if `threads`
-    compressing threads can't use that many buffers. The rest goes to packs, which queue up when the store is
-    slow.
-
-    A read buffer is charged at twice its size, to allow for the compressed copies of its chunks.
-
-    :raises MemoryBudgetError: not even the minimum fits.
-    """
-    batch = 2 * buffer_size(sizes.read_unit, params)
-    pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    packs = max(2, budget // 2 // pack)
-    batches = (budget - packs * pack) // batch
-    if batches < 2:
-        needed = 2 * (pack + batch)
-        raise MemoryBudgetError(given=budget >> 20, needed=-(-needed >> 20))
-    batches = min(batches, _BATCHES_PER_THREAD * threads)
-    return BufferCounts(batches=batches, packs=(budget - batches * batch) // pack)
-
-
-@dataclass(frozen=True)
-class _QueuedBatch:
-    stream: StreamState
-    sequence: int
-    cut: ChunkedBuffer
+from cw_snapshot.storage.write.stats import WriteStats
+from cw_snapshot.storage.write.stream_writer import StreamWriter, WriterSizes
 
 
 class TreeWriter:
@@ -169,104 +72,41 @@ class TreeWriter:
         self._backend = repository.backend.with_cancellation(monitor.failed)
         self._backend.check_writable()
         self._repository = repository
-        self._broker = broker
-        self._compression = compression
-        self._progress = progress
-        self._sizes = sizes = sizes or WriterSizes()
-        self._params = params = repository.config.chunker
-        counts = divide_memory(memory, sizes, params, threads)
-        batch_size = buffer_size(sizes.read_unit, params)
-        pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-        self._memory, self._threads = memory, threads
-        self._batch_cost, self._pack_cost = 2 * batch_size, pack_size
-
-        self._buffers: BufferPool[Buffer] = BufferPool(
-            monitor, lambda: page_buffer(batch_size), counts.batches
-        )
-        self._packs: BufferPool[Buffer] = BufferPool(
-            monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
-        )
+        sizes = sizes or WriterSizes()
         self._indexes = IndexWriter(self._backend, repository.cipher, least=2 * sizes.pack_target)
-        self._lanes = PackUploader(
+        self._streams = StreamWriter(
             monitor,
-            self._backend,
-            self._packs,
-            repository.cipher,
-            target=sizes.pack_target,
-            max_entries=sizes.pack_entries,
-            uploaders=sizes.uploaders,
-            on_stored=self._indexes.add_pack,
-            worker_init=worker_init,
-        )
-        self._batches: WorkQueue[_QueuedBatch] = WorkQueue(monitor)
-        self._workers = WorkerPool(
-            monitor,
-            self._batches,
-            self._chunk_worker,
-            name="cw-store",
+            repository,
+            broker,
             threads=threads,
+            memory=memory,
+            on_stored=self._indexes.add_pack,
+            compression=compression,
+            progress=progress,
             worker_init=worker_init,
+            sizes=sizes,
         )
-        self._names: set[str] = set()
-        self._streams: list[StreamState] = []
-        self._reading = 0
-        self._finished = False
-        self._stats = WriteStats()
 
     @property
     def stats(self) -> WriteStats:
-        return self._stats
+        return self._streams.stats
 
     @property
     def buffer_bytes(self) -> int:
         """The most bytes that the buffers can occupy until the next `resize`."""
-        return self._buffers.capacity * self._batch_cost + self._packs.capacity * self._pack_cost
+        return self._streams.buffer_bytes
 
     def resize(self, memory: int) -> None:
-        """Change how many bytes the writer may use for its buffers. The value is clamped between the least
-        that the writer needs and the budget that it was created with. Thread-safe.
-
-        Buffers beyond the new budget are freed once their content is stored.
-        """
-        memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
-        try:
-            counts = divide_memory(memory, self._sizes, self._params, self._threads)
-        except MemoryBudgetError:  # with small packs, half of the minimum is too little for reading
-            counts = BufferCounts(batches=2, packs=2)
-        self._buffers.resize(counts.batches)
-        self._packs.resize(counts.packs)
+        """Change how many bytes the writer may use for its buffers: see `StreamWriter.resize`."""
+        self._streams.resize(memory)
 
     def add_stream(
         self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0
     ) -> None:
         """Read all pages of `source`, a file or a process's memory, and store them under `name` in the tree's
-        manifest.
-
-        Returns when the source has been read and its `finish` has returned: the source is no longer needed,
-        though its last chunks are still being processed. May be called by several threads at the same time.
-
-        :param lane: a label; sources with the same label are stored next to each other in packs.
-        :param size: bytes, for a file; None for memory.
-        :param begin: where reading begins, as a share of the pages from 0 to 1; it wraps around. Sources that
-            have much in common should begin at different places, so that they share the work of storing it.
+        manifest: see `StreamWriter.add_stream`.
         """
-        with self._monitor.reporting():
-            self._monitor.check()
-            stream = self._begin(name, lane, size)
-            try:
-                runs = source.runs()
-                check_runs(runs)
-                pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
-                earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
-                self._read(stream, source, later)
-                stream.turn = stream.submitted
-                self._read(stream, source, earlier)
-                source.finish()
-            finally:
-                with self._monitor.changed:
-                    self._reading -= 1
-            with self._monitor.changed:
-                self._streams.append(stream)
+        self._streams.add_stream(name, source, lane, size, begin=begin)
 
     def finish(self, metadata: Mapping[str, Any]) -> ManifestRef:
         """Wait until all packs are durable, then write the index and the manifest. Call it after every
@@ -275,27 +115,16 @@ class TreeWriter:
         :param metadata: a JSON object, kept in the manifest.
         """
         try:
+            stored = self._streams.finish()
             with self._monitor.reporting():
-                self._monitor.check()
-                with self._monitor.changed:
-                    if self._reading or self._finished:
-                        raise InternalError(what="a tree was finished while streams were added, or twice")
-                    self._finished = True
-                self._batches.close()
-                self._workers.join()
-                self._monitor.check()
-                index = self._indexes.finish(self._lanes.finish())
-                return self._write_manifest(metadata, index)
+                index = self._indexes.finish(stored.packs)
+                return self._write_manifest(stored.streams, metadata, index)
         finally:
             self.close()
 
     def close(self) -> None:
         """Abort unless finished, and wait for the threads to exit. Idempotent."""
-        if not self._finished:
-            self._monitor.fail(StoppedError(what="storing the tree was aborted."), reported=True)
-            self._finished = True
-        self._workers.join()
-        self._lanes.join()
+        self._streams.close()
 
     def __enter__(self) -> TreeWriter:
         return self
@@ -305,103 +134,17 @@ class TreeWriter:
     ) -> None:
         self.close()
 
-    # --- the stages -------------------------------------------------------------------------
-
-    def _begin(self, name: str, lane: str, size: int | None) -> StreamState:
-        try:
-            check_stream_name(name)
-        except ValueError as error:
-            raise InternalError(what=str(error)) from error
-        with self._monitor.changed:
-            if name in self._names or self._finished:
-                raise InternalError(what=f'stream "{name}" was added twice, or to a finished tree')
-            self._names.add(name)
-            self._reading += 1
-        return StreamState(name=name, size=size, lane=lane)
-
-    def _read(self, stream: StreamState, source: PageSource, runs: Sequence[Run]) -> None:
-        for found in read_batches(source, runs, self._buffers, self._params, self._sizes.read_unit):
-            self._batches.put(_QueuedBatch(stream, stream.submitted, found))
-            stream.submitted += 1
-
-    def _chunk_worker(self) -> Callable[[_QueuedBatch], None]:
-        compressor = Compressor()
-
-        def work(batch: _QueuedBatch) -> None:
-            result = self._process(batch.cut, compressor)
-            self._append(batch.stream, batch.sequence, result)
-
-        return work
-
-    def _process(self, found: ChunkedBuffer, compressor: Compressor) -> BatchResult:
-        """Hash the chunks in one buffer of pages, ask the `ChunkBroker` which of them this writer must store,
-        and compress those. The compressed data may point into that buffer.
-        """
-        key = self._repository.config.key
-        chunks = found.chunks()
-        ids = [chunk_id(chunk, key) for chunk in chunks]
-        claims = self._broker.claim(ids) if ids else ()
-        effort = self._compression.effort(uploads_wait=self._lanes.backlogged)
-        frames = []
-        size = dict.fromkeys(Claim, 0)
-        for chunk, data, claim in zip(ids, chunks, claims, strict=True):
-            size[claim] += len(data)
-            if claim is Claim.YOURS:
-                codec, stored = compressor.compress(data, effort)
-                frames.append(Frame(chunk, codec, len(data), stored))
-        self._count(
-            WriteStats(
-                seen_bytes=found.nbytes,
-                zero_bytes=found.zero_bytes,
-                known_bytes=size[Claim.KNOWN],
-                peer_bytes=size[Claim.PEER],
-                new_bytes=size[Claim.YOURS],
-                stored_bytes=sum(len(frame.data) for frame in frames),
-                chunks=len(ids),
-                new_chunks=len(frames),
-            )
-        )
-        return BatchResult(found, b"".join(ids), frames)
-
-    def _append(self, stream: StreamState, sequence: int, result: BatchResult) -> None:
-        """Append the compressed chunks of one buffer of pages (`result`) to packs, in the order in which the
-        buffers of its file or process memory were read.
-
-        If an earlier buffer is not in a pack yet, `result` is left waiting, and the thread that appends the
-        earlier one appends it too. Only one thread appends at a time, because the counter `stream.appended`
-        advances only after a buffer's chunks are in a pack. Few results can wait, since each holds one of a
-        limited number of buffers.
-        """
-        with self._monitor.changed:
-            stream.waiting[sequence] = result
-        while True:
-            with self._monitor.changed:
-                following = stream.waiting.pop(stream.appended, None)
-            if following is None:
-                return
-            self._lanes.append(stream.lane, following.frames)
-            with self._monitor.changed:
-                stream.cuts.append(following.cut.cuts)
-                stream.ids.append(following.ids)
-                stream.appended += 1
-            self._buffers.give(following.cut.buffer)
-
-    def _count(self, more: WriteStats) -> None:
-        with self._monitor.changed:
-            self._stats = self._stats.plus(more)
-            if self._progress is not None:
-                self._progress(self._stats)
-
-    # --- the end ----------------------------------------------------------------------------
-
-    def _write_manifest(self, metadata: Mapping[str, Any], index: str | None) -> ManifestRef:
-        ids = [stream.all_ids() for stream in self._streams]
+    def _write_manifest(
+        self, stored: Sequence[StoredStream], metadata: Mapping[str, Any], index: str | None
+    ) -> ManifestRef:
+        ids = [stream.ids for stream in stored]
         chunks, numbers = unique_ids(np.concatenate(ids) if ids else np.zeros((0, 4), np.uint64))
         streams, at = {}, 0
-        for build, own in zip(self._streams, ids, strict=True):
-            extents = join_zero_extents(build.extents(numbers[at : at + len(own)]))
-            streams[build.name] = ManifestStream(name=build.name, size=build.size, extents=extents)
-            at += len(own)
+        for stream in stored:
+            extents = stream.extents.copy()
+            extents["chunk"][extents["chunk"] != ZERO] = numbers[at : at + len(stream.ids)]
+            streams[stream.name] = ManifestStream(stream.name, stream.size, join_zero_extents(extents))
+            at += len(stream.ids)
         manifest = Manifest(metadata=metadata, streams=streams, chunks=chunks)
         data = encode_manifest(manifest, self._repository.cipher)
         digest = layout.content_digest(data)

@@ -12,7 +12,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.write.copier import SnapshotCopier
-from cw_snapshot.storage.write.writer import WriteStats
+from cw_snapshot.storage.write.stats import WriteStats
 from tests.cli.conftest import Run
 
 

@@ -27,7 +27,8 @@ from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.writer import TreeWriter, WriterSizes
+from cw_snapshot.storage.write.stream_writer import WriterSizes
+from cw_snapshot.storage.write.writer import TreeWriter
 
 SMALL_CHUNKS = ChunkerParams(average=4 * PAGE_SIZE, maximum=16 * PAGE_SIZE, seed=7)
 SMALL_SIZES = WriterSizes(read_unit=32 * PAGE_SIZE, pack_target=64 * PAGE_SIZE, pack_entries=64)

@@ -11,7 +11,7 @@ from cw_snapshot.snapshot.cost.collapse import CollapseResult
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.memory.shadows.journal import PluginStats
-from cw_snapshot.storage.write.writer import WriteStats
+from cw_snapshot.storage.write.stats import WriteStats
 
 
 @dataclass(frozen=True, slots=True)

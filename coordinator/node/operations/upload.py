@@ -31,7 +31,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.sequential import ReadAheadLimits
-from cw_snapshot.storage.write.writer import TreeWriter, WriteStats
+from cw_snapshot.storage.write.stats import WriteStats
+from cw_snapshot.storage.write.writer import TreeWriter
 
 _MEMORY_PARTS = 4
 """The divisor of the available memory that gives the budget for the takes' upload buffers: 4 means

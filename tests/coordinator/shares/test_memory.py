@@ -21,7 +21,7 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.writer import WriterSizes
+from cw_snapshot.storage.write.stream_writer import WriterSizes
 from tests.engine import eventually
 
 MACHINE, MIB = {"machine": 1200}, 1 << 20

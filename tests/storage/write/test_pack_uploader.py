@@ -40,7 +40,7 @@ from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.pack_uploader import PackUploader
-from cw_snapshot.storage.write.writer import WriterSizes, divide_memory
+from cw_snapshot.storage.write.stream_writer import WriterSizes, divide_memory
 
 
 def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None:

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import records, topics
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.storage.write.writer import WriteStats
+from cw_snapshot.storage.write.stats import WriteStats
 
 
 @pytest.mark.parametrize(
