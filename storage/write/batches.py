@@ -115,6 +115,24 @@ class StoredStream:
     """The chunk id of each run that is not `ZERO`, in order."""
 
 
+def join_parts(parts: Sequence[StoredStream]) -> list[StoredStream]:
+    """Return one stream for each name among `parts`, with the pages of all its parts in address order."""
+    by_name: dict[str, list[StoredStream]] = {}
+    for part in parts:
+        by_name.setdefault(part.name, []).append(part)
+    joined = []
+    for name, own in by_name.items():
+        if len(own) == 1:
+            joined.append(own[0])
+            continue
+        extents = np.concatenate([part.extents for part in own])
+        order = np.argsort(extents["start"], kind="stable")
+        id_order = np.argsort(extents["start"][extents["chunk"] != ZERO], kind="stable")
+        ids = np.concatenate([part.ids for part in own])
+        joined.append(StoredStream(name, own[0].size, extents[order], ids[id_order]))
+    return joined
+
+
 @dataclass
 class StreamState:
     """The progress of storing one file or one process's memory. Hold the lock `PipelineMonitor.changed` to

@@ -19,6 +19,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.chunk_ids import unique_ids
 from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.manifest import (
     ZERO,
     Manifest,
@@ -74,6 +75,8 @@ class TreeWriter:
         self._repository = repository
         sizes = sizes or WriterSizes()
         self._indexes = IndexWriter(self._backend, repository.cipher, least=2 * sizes.pack_target)
+        self._other_packs: list[IndexedPack] = []
+        self._other_streams: list[StoredStream] = []
         self._streams = StreamWriter(
             monitor,
             repository,
@@ -108,6 +111,17 @@ class TreeWriter:
         """
         self._streams.add_stream(name, source, lane, size, begin=begin)
 
+    def add_stored_pack(self, pack: IndexedPack) -> None:
+        """Note a durable pack that a `StreamWriter` in another process has stored for this tree."""
+        self._other_packs.append(pack)
+        self._indexes.add_pack(pack)
+
+    def add_stored_stream(self, stream: StoredStream) -> None:
+        """Add a stream that a `StreamWriter` in another process has stored. Streams of one name are parts of
+        one stream, and must not overlap.
+        """
+        self._other_streams.append(stream)
+
     def finish(self, metadata: Mapping[str, Any]) -> ManifestRef:
         """Wait until all packs are durable, then write the index and the manifest. Call it after every
         `add_stream` has returned.
@@ -117,8 +131,9 @@ class TreeWriter:
         try:
             stored = self._streams.finish()
             with self._monitor.reporting():
-                index = self._indexes.finish(stored.packs)
-                return self._write_manifest(stored.streams, metadata, index)
+                index = self._indexes.finish([*stored.packs, *self._other_packs])
+                streams = join_parts([*stored.streams, *self._other_streams])
+                return self._write_manifest(streams, metadata, index)
         finally:
             self.close()
 
