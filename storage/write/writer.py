@@ -30,9 +30,7 @@ from cw_snapshot.storage.format.manifest import (
 )
 from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
 from cw_snapshot.storage.pipeline import PipelineMonitor
-from cw_snapshot.storage.write.batches import (
-    StoredStream,
-)
+from cw_snapshot.storage.write.batches import StoredStream, join_parts
 from cw_snapshot.storage.write.index_writer import IndexWriter
 from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import StreamWriter, WriterSizes
