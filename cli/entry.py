@@ -58,6 +58,9 @@ def main() -> None:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             os.execv(sys.executable, [sys.executable, "-I", "-m", "cw_snapshot.cli", *sys.argv[1:]])
         gc.disable()  # until a command starts: imports make many objects and little garbage
+        from cw_snapshot.cli.base.lazy_dataclasses import compile_methods_lazily
+
+        compile_methods_lazily()
         from cw_snapshot.cli.main import run
         from cw_snapshot.coordinator.resource_limits import forbid_core_dumps
 

@@ -172,7 +172,6 @@ def restore_command(
     A container's snapshot needs --into: a new container of the same image that waits, as in `sleep infinity`.
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.node.jobs.containers import named_target
         from cw_snapshot.coordinator.operations.executor_choice import executor_on
         from cw_snapshot.coordinator.operations.requests import RestoreRequest
         from cw_snapshot.coordinator.operations.restore import restore
@@ -187,7 +186,11 @@ def restore_command(
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
-    targets = [] if into is None else [named_target(into)]
+    targets = []
+    if into is not None:
+        from cw_snapshot.coordinator.node.jobs.containers import named_target
+
+        targets.append(named_target(into))
     request = RestoreRequest(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )

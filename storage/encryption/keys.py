@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from argon2.low_level import Type, hash_secret_raw
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -196,6 +195,8 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
     salt = bytes.fromhex(kdf["salt"])
     if isinstance(secret, KeyFile):
         return derive_key(secret.data, salt, "key-file")
+    from argon2.low_level import Type, hash_secret_raw  # late: only passphrases need it
+
     return hash_secret_raw(  # a thread for each lane; cryptography's has one for all
         secret.data,
         salt,
