@@ -29,6 +29,8 @@ CONFIG_FILE = Path("/etc/cw-snapshot/config.yaml")
 USER_SOCKET = Path("/run/cw-snapshot/agent.sock")
 _PREFIX = "CW_SNAPSHOT_"
 _MAX_THREADS = 1024
+_UPLOADS = 64
+"""The default of `uploads`. One request to S3 carries 85-90 MB/s, so these fill a link of 45 Gbit/s."""
 _MAX_COUNT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
@@ -196,6 +198,10 @@ class Settings:
     """
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
     """Threads that read, compress and store pages."""
+    uploads: int | None = None
+    """The most uploads that a tree has in flight, and the most downloads of its restore; None for the
+    default. A coordinator's value overrides those of the nodes.
+    """
     limit_memory: int | None = None
     """A take's buffer limit in bytes; None for a quarter of the available memory."""
     compression: Compression = Compression.AUTO
@@ -255,6 +261,11 @@ class Settings:
     def pause_limit(self) -> timedelta:
         """Return `max_pause`, or if that is unset, the default for a job with few sockets."""
         return self.max_pause or LEAST_PAUSE_LIMIT
+
+    @property
+    def upload_limit(self) -> int:
+        """Return `uploads`, or its default if that is unset."""
+        return self.uploads or _UPLOADS
 
     def trusts(self, container: Container | None) -> bool:
         """Return whether the container's owner is listed in `trusted_owners`."""
@@ -316,6 +327,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "carry_size": parse_size,
     "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MAX_THREADS),
+    "uploads": partial(_parse_number, _MAX_THREADS),
     "limit_memory": parse_size,
     "compression": _parse_compression,
     "library_copies": parse_size,

@@ -35,7 +35,14 @@ DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "
 - `idle`: the job has left this node, so the snapshot may be evicted.
 - `partner`: the job did not run here, and this node only holds a second copy.
 """
-_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|manifests)/[0-9a-f]{64}")
+_TOTAL = ".total"
+"""The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
+
+Space is added before it is used, so the total is never too low, whoever is killed. Without the file the cache
+is counted anew. It is deleted whenever an entry is opened or removed, which also takes in what older releases
+have written.
+"""
+_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
@@ -47,6 +54,11 @@ class CacheFullError(CwError):
 
     code = "cache-full"
     exit_code = ExitCode.REFUSED
+
+
+def is_cacheable(name: str) -> bool:
+    """Return whether caches hold the repository object of this name."""
+    return _OBJECT.fullmatch(name) is not None
 
 
 def _file_name(name: str, form: re.Pattern[str]) -> str:
@@ -106,18 +118,36 @@ class NodeCache:
         """Return the bytes in use, counting hard-linked objects once."""
         return sum({s.st_ino: s.st_size for entry in self.entries() for _, s in entry.files()}.values())
 
-    def make_room(self, size: int) -> None:
-        """Evict cached takes until `size` more bytes fit. The caller holds the cache's lock.
+    def reserve(self, size: int) -> None:
+        """Add `size` bytes to the running total, evicting cached takes if they don't fit. The caller holds
+        the cache's lock, and creates a file of that size before it releases the lock.
+        """
+        total = b""
+        with suppress(FileNotFoundError):
+            total = (self.folder / _TOTAL).read_bytes()
+        used = int.from_bytes(total, "little")
+        if len(total) != 8 or used + size > self.limit:
+            used = self._make_room(size)
+        with os.fdopen(os.open(self.folder / _TOTAL, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write((used + size).to_bytes(8, "little"))
+
+    def forget_total(self) -> None:
+        """Make the next reservation count the cache's files. The caller holds the cache's lock."""
+        (self.folder / _TOTAL).unlink(missing_ok=True)
+
+    def _make_room(self, size: int) -> int:
+        """Evict cached takes until `size` more bytes fit, and return the bytes in use.
 
         Those that were never marked complete go first, then those that a newer durable snapshot has replaced
         or whose job has left this node. Others are never evicted.
         """
         spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
         spare.sort(key=lambda entry: (entry.pinned, entry.name))
-        while self.used_bytes() + size > self.limit:
+        while (used := self.used_bytes()) + size > self.limit:
             if not spare or size > self.limit:
                 raise CacheFullError(limit=self.limit >> 20)
             spare.pop(0).remove()
+        return used
 
 
 class CacheEntry:
@@ -149,6 +179,7 @@ class CacheEntry:
         """Create this take's cache folder if necessary, and protect it from removal within this context."""
         with ExitStack() as held:
             with self._cache.locked():
+                self._cache.forget_total()
                 make_private_dir(self.folder.parent)
                 held.enter_context(flocked(make_private_dir(self.folder), fcntl.LOCK_SH))
             yield
@@ -170,7 +201,7 @@ class CacheEntry:
         try:
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 with self._cache.locked():
-                    self._cache.make_room(len(data))
+                    self._cache.reserve(len(data))
                     file.truncate(len(data))  # from now on it counts
                 file.write(data)
             with self._cache.locked():  # a count during the rename could miss both names
@@ -199,7 +230,7 @@ class CacheEntry:
         protects it from eviction. Call it within :meth:`in_use`.
         """
         with self._cache.locked():
-            self._cache.make_room(len(json.dumps(document, indent=1)) + 1)
+            self._cache.reserve(len(json.dumps(document, indent=1)) + 1)
             write_json(self.folder / PIN, document, durable=False)
 
     def read_pin(self) -> Any:
@@ -225,6 +256,7 @@ class CacheEntry:
         complete. The caller holds the cache's lock.
         """
         (self.folder / PIN).unlink(missing_ok=True)
+        self._cache.forget_total()
         if not self.busy:
             shutil.rmtree(self.folder)
             with suppress(OSError):

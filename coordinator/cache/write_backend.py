@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import mmap
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 
 from cw_snapshot.coordinator.cache.forwarding_backend import ForwardingBackend
-from cw_snapshot.coordinator.cache.node_cache import CacheEntry
+from cw_snapshot.coordinator.cache.node_cache import CacheEntry, is_cacheable
 from cw_snapshot.coordinator.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.pages import Bytes
 
-_UPLOADERS = 2
 _POLL_SECONDS = 0.1
 
 
@@ -37,14 +37,16 @@ class WriteBehindBackend(ForwardingBackend):
 
     An index or manifest is uploaded only after all packs that were written before it. After a write to the
     cache has failed, packs go straight to the store.
+
+    :param uploads: the most uploads at once. A thread is started only while all others are busy.
     """
 
-    def __init__(self, url: str, entry: CacheEntry) -> None:
+    def __init__(self, url: str, entry: CacheEntry, uploads: int) -> None:
         super().__init__(url)
         self._entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
-        self._pool = ThreadPoolExecutor(_UPLOADERS, "cw-behind", initializer=yield_to_job)
+        self._pool = ThreadPoolExecutor(uploads, "cw-behind", initializer=yield_to_job)
         self._uploads: dict[Future[None], int] = {}
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
@@ -61,8 +63,8 @@ class WriteBehindBackend(ForwardingBackend):
         return False
 
     def put(self, name: str, data: Bytes) -> None:
-        cached = self._try_cache(lambda: self._entry.put(name, data))
-        if not cached and self._failures:  # it can be neither recoverable nor durable
+        cached = is_cacheable(name) and self._try_cache(lambda: self._entry.put(name, data))
+        if self.troubles and self._failures:  # it can be neither recoverable nor durable
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
             kept = bytes(data)
@@ -73,9 +75,12 @@ class WriteBehindBackend(ForwardingBackend):
         else:
             super().put(name, data)
 
-    def _read(self, name: str, digest: str) -> bytes:
-        with suppress(OSError):
-            data = self._entry.path(name).read_bytes()
+    def _read(self, name: str, digest: str) -> memoryview:
+        """Map a cached pack and verify it. Copies of the packs in flight would exceed the memory budget."""
+        with suppress(OSError, ValueError), self._entry.path(name).open("rb") as file:  # ValueError: empty
+            data = memoryview(
+                mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
+            )
             if layout.content_digest(data) == digest:
                 return data
         raise CacheDamagedError(path=self._entry.path(name))
@@ -85,8 +90,9 @@ class WriteBehindBackend(ForwardingBackend):
             with suppress(StoreError):  # an interim index, which a prune can merge
                 self._store().delete(name)
 
-        with suppress(OSError):
-            self._entry.path(name).unlink()
+        if is_cacheable(name):
+            with suppress(OSError):
+                self._entry.path(name).unlink()
         self._enqueue(delete, 0, in_order=True)
 
     def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
@@ -99,7 +105,7 @@ class WriteBehindBackend(ForwardingBackend):
                 self._failures.append(error)
 
         with self._lock:
-            earlier = list(self._uploads) if in_order else []
+            earlier = [upload for upload in self._uploads if not upload.done()] if in_order else []
             self._uploads[self._pool.submit(run)] = size
 
     def drain(self, progress: Callable[[int, int], None]) -> None:
@@ -108,7 +114,8 @@ class WriteBehindBackend(ForwardingBackend):
         :param progress: gets bytes done and total bytes; may raise to end the wait.
         """
         total = sum(self._uploads.values())
-        while (left := wait(self._uploads, _POLL_SECONDS).not_done) and not self._failures:
+        left = set(self._uploads)
+        while (left := wait(left, _POLL_SECONDS).not_done) and not self._failures:
             progress(total - sum(self._uploads[upload] for upload in left), total)
         if self._failures:
             raise self._failures[0]

@@ -284,7 +284,8 @@ def participant_of(
     )
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
-        behind = cache(lambda: WriteBehindBackend(begin.repository, own.entry(begin.job, begin.take.shelf)))
+        entry, uploads = own.entry(begin.job, begin.take.shelf), context.settings.upload_limit
+        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, uploads))
         context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif told := begin.restore.whereabouts:
         near = NearestFirstBackend(begin.repository, CacheLocations(**json.loads(told)), worker.node, own)

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT = timedelta(seconds=5)
 IDLE_TIMEOUT = timedelta(seconds=60)
 """How long a server may send or accept nothing before we retry. A whole request has no limit."""
-_CONNECTIONS = 32
+_CONNECTIONS = 1024
+"""How many idle connections a client keeps: as many as the settings `uploads` and `threads` allow requests.
+They are opened only when all others are busy, and one that the pool drops costs a handshake next time.
+"""
 _REGION = "us-east-1"
 _AWS = (".amazonaws.com", ".amazonaws.com.cn")
 

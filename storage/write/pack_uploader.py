@@ -4,20 +4,29 @@ Each *lane* has its own open pack, so that chunks that will be read together are
 lane per rank and one for small files. A full pack goes to the uploader threads, and its buffer is free again
 once the pack is durable. If no buffer is free and no upload is pending, the fullest open pack is closed
 early. So having more lanes than buffers makes smaller packs, never a deadlock.
+
+Uploader threads and buffers are created only while all others are in use, so a fast store needs few of both.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.encryption.cipher import PackCipher, RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import Frame, PackBuilder
-from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, WorkerPool, WorkQueue
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
 from cw_snapshot.storage.write.batches import Buffer
+
+_SLOW_UPLOAD_SECONDS = 1.0
+"""An upload that takes longer shows that the link to the store is saturated. On a free link, a pack of 32 MiB
+takes 0.4 s to reach S3.
+"""
 
 
 class _OpenPack:
@@ -46,9 +55,9 @@ class PackUploader:
         worker_init: Callable[[], None] | None = None,
         on_stored: Callable[[IndexedPack], None] = lambda _: None,
     ) -> None:
-        """Start `uploaders` threads. A pack is full at `target` bytes or `max_entries` chunks.
+        """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
-        :param on_stored: called by these threads with each pack that is durable.
+        :param on_stored: called by the uploader threads with each pack that is durable.
         """
         self._on_stored = on_stored
         self._monitor = monitor
@@ -59,15 +68,10 @@ class PackUploader:
         self._max_entries = max_entries
         self._open: dict[str, _OpenPack] = {}
         self._stored: list[IndexedPack] = []
-        self._closed_packs: WorkQueue[_OpenPack] = WorkQueue(monitor)
-        self._workers = WorkerPool(
-            monitor,
-            self._closed_packs,
-            lambda: self._upload,
-            name="cw-upload",
-            threads=uploaders,
-            worker_init=worker_init,
-        )
+        self._pending: dict[_OpenPack, float] = {}
+        """When each pack that is not durable yet was closed, oldest first."""
+        self._uploaders = uploaders
+        self._threads = ThreadPoolExecutor(uploaders, "cw-upload", self._run, (worker_init,))
 
     def append(self, lane: str, frames: Iterable[Frame]) -> None:
         """Put the compressed chunks `frames`, in order, into the packs of `lane`, a group of data that is
@@ -93,22 +97,28 @@ class PackUploader:
 
     @property
     def backlogged(self) -> bool:
-        """Whether a full pack waits because all uploaders are busy: the store is slower than we are."""
-        return not self._closed_packs.empty
+        """Whether the store is slower than we are: packs wait for an uploader, the uploads have taken all
+        buffers, or they slow each other down.
+        """
+        with self._monitor.changed:
+            return len(self._pending) > 1 and (
+                len(self._pending) > self._uploaders
+                or not self._buffers.available
+                or time.monotonic() - next(iter(self._pending.values())) > _SLOW_UPLOAD_SECONDS
+            )
 
     def finish(self) -> list[IndexedPack]:
         """Close the open packs, wait until all packs are durable, and return them."""
         with self._monitor.changed:
             for lane in list(self._open):
                 self._close_pack(lane)
-            self._closed_packs.close()
-        self._workers.join()
+        self.join()
         self._monitor.check()
         return self._stored
 
     def join(self) -> None:
         """Wait for the threads that upload packs to exit. Call it after `finish`, or after a failure."""
-        self._workers.join()
+        self._threads.shutdown()
 
     def _pack_of(self, lane: str) -> _OpenPack:
         """Return the pack that is being filled for `lane` (a group of data that is stored together), starting
@@ -130,7 +140,16 @@ class PackUploader:
         return self._buffers.taken == len(self._open)
 
     def _close_pack(self, lane: str) -> None:
-        self._closed_packs.put(self._open.pop(lane))
+        pack = self._open.pop(lane)
+        self._pending[pack] = time.monotonic()
+        self._threads.submit(self._run, lambda: self._upload(pack))
+
+    def _run(self, work: Callable[[], None] | None) -> None:
+        try:
+            if work is not None:
+                work()
+        except BaseException as error:  # a thread has nobody to raise it to
+            self._monitor.fail(error)
 
     def _upload(self, pack: _OpenPack) -> None:
         with self._monitor.changed:
@@ -141,5 +160,6 @@ class PackUploader:
         stored = IndexedPack(digest, len(data), footer.entries, footer.salt)
         with self._monitor.changed:
             self._stored.append(stored)
+            del self._pending[pack]
         self._buffers.give(pack.buffer)
         self._on_stored(stored)

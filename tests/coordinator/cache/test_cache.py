@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import os
 import socket
+import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -27,6 +30,7 @@ from cw_snapshot.coordinator.node.cache_service import sweep
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.format.commit import Commit
 
@@ -67,6 +71,47 @@ def test_only_what_nobody_relies_on_gives_way(cache: NodeCache) -> None:
     assert [shelf.name for shelf in cache.entries()] == ["1", "3", "4"]
     filled(cache, "5", B)
     assert not oldest.folder.exists() and cache.used_bytes() <= cache.limit
+
+
+def test_only_the_first_put_of_a_take_counts_the_files(tmp_path: Path) -> None:
+    cache = NodeCache(tmp_path / "cache", 1 << 30)
+    entry = cache.entry("job", "1")
+    with entry.in_use(), patch.object(CacheEntry, "files", return_value=()) as listed:
+        for number in range(50):
+            entry.put(layout.pack_name(f"{number:064x}"), DATA)
+    assert listed.call_count == 1
+
+
+def test_writers_of_one_entry_share_the_limit_and_a_killed_one_wastes_no_room(tmp_path: Path) -> None:
+    def fill(writer: int) -> None:
+        entry = NodeCache(cache.folder, cache.limit).entry("job", "1")
+        with entry.in_use(), suppress(CacheFullError):
+            begun.wait(60)
+            for number in range(30):
+                entry.put(layout.pack_name(f"{writer:032x}{number:032x}"), DATA)
+
+    def killed() -> None:
+        with cache.locked():
+            cache.reserve(15 * len(DATA))  # and no file follows
+
+    cache, begun = NodeCache(tmp_path / "cache", 20 * len(DATA)), threading.Barrier(4, killed)
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(fill, range(4)))
+    assert cache.used_bytes() == cache.limit
+
+
+def test_a_slow_store_gets_as_many_background_uploads_as_allowed(tmp_path: Path, url: str) -> None:
+    together, names = threading.Barrier(40), [layout.pack_name(f"{number:064x}") for number in range(80)]
+    entry = NodeCache(tmp_path / "cache", 1 << 30).entry("job", "1")
+    with (
+        patch.object(DirectoryBackend, "put", lambda *_: together.wait(60)),
+        closing(WriteBehindBackend(url, entry, 40)) as behind,
+    ):
+        before = threading.active_count()
+        for name in names:
+            behind.put(name, DATA)
+        behind.drain(lambda *_: None)
+        assert threading.active_count() - before <= 41  # one may watch their priority
 
 
 def test_a_folder_that_others_can_write_is_refused(cache: NodeCache) -> None:
@@ -121,7 +166,7 @@ def test_a_truncated_copy_and_a_dead_peer_fall_back_to_the_store(cache: NodeCach
 
 
 def test_the_store_gets_everything_when_the_cache_fills_up_midway(cache: NodeCache, url: str) -> None:
-    with closing(WriteBehindBackend(url, cache.entry("job", "1"))) as behind:
+    with closing(WriteBehindBackend(url, cache.entry("job", "1"), 2)) as behind:
         for name in (A, B, INDEX, C):
             behind.put(name, DATA)
         behind.delete(INDEX)
@@ -135,7 +180,7 @@ def test_damage_in_the_cache_never_reaches_the_store(
 ) -> None:
     put = CacheEntry.put
     monkeypatch.setattr(CacheEntry, "put", lambda shelf, name, data: put(shelf, name, data[::-1]))
-    with closing(WriteBehindBackend(url, cache.entry("job", "1"))) as behind:
+    with closing(WriteBehindBackend(url, cache.entry("job", "1"), 2)) as behind:
         behind.put(A, DATA)
         behind.put(INDEX, DATA)
         with pytest.raises(CacheDamagedError):

@@ -67,6 +67,30 @@ def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None
     assert not lanes.backlogged
 
 
+@pytest.mark.parametrize(("uploaders", "buffers", "at_once"), [(64, 100, 64), (64, 40, 40), (3, 100, 3)])
+def test_a_slow_store_gets_as_many_uploads_as_the_setting_and_the_memory_allow(
+    backend: MemoryBackend, uploaders: int, buffers: int, at_once: int
+) -> None:
+    together, flying, most = threading.Barrier(at_once), set(), []
+
+    def hold(verb: str, name: str) -> None:
+        flying.add(name)
+        most.append(len(flying))
+        together.wait(60)
+        flying.remove(name)
+
+    monitor = PipelineMonitor()
+    pool = BufferPool(monitor, lambda: np.empty(MIB, np.uint8), buffers)
+    cipher = RepositoryCipher("0" * 32, None)
+    lanes = PackUploader(
+        monitor, FaultyBackend(backend, hold), pool, cipher, target=1, max_entries=8, uploaders=uploaders
+    )
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("cw-upload")]
+    for number in range(2 * at_once):
+        lanes.append("lane", [Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))])
+    assert len(lanes.finish()) == 2 * at_once and max(most) == at_once
+
+
 def test_no_pack_is_stored_before_its_last_frame_is_in_it(
     backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
