@@ -32,6 +32,7 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.stats import WriteStats
+from cw_snapshot.storage.write.stream_writer import WriterSizes
 from cw_snapshot.storage.write.writer import TreeWriter
 
 _MEMORY_PARTS = 4
@@ -93,6 +94,7 @@ def tree_writer(
         compression=settings.compression,
         progress=progress,
         worker_init=yield_to_job,
+        sizes=WriterSizes(uploaders=settings.upload_limit),
     )
     writer.share(owner, budgets)
     return writer
