@@ -18,8 +18,8 @@ _CONDA = "python bzip2 libexpat libffi libgcc liblzma libmpdec libstdcxx libuuid
 _DEBIAN = """criu python3-pycriu nftables iproute2 util-linux busybox base-files gcc-14-base
     libbpf1 libbsd0 libc6 libcap2 libedit2 libelf1t64 libffi8 libgcc-s1 libgmp10 libgnutls30t64 libhogweed6t64
     libidn2-0 libjansson4 libmd0 libmnl0 libnet1 libnettle8t64 libnftables1 libnftnl11 libnl-3-200 libp11-kit0
-    libpcre2-8-0 libprotobuf-c1 libselinux1 libtasn1-6 libtinfo6 libunistring5 libuuid1 libxtables12 libzstd1
-    zlib1g"""
+    libpcre2-8-0 libprotobuf-c1 librust-blake3-dev libselinux1 libtasn1-6 libtinfo6 libunistring5 libuuid1
+    libxtables12 libzstd1 zlib1g"""
 _AGAIN = "`scripts/release --relock` pins today's versions"
 
 

@@ -35,7 +35,8 @@ def build(arch: str, out: Path) -> Path:
     work = SOURCE / "build" / f"{arch}-{sha256(Path(__file__))[:8]}-{sha256(LOCKS / 'tools.txt')[:8]}"
     out.mkdir()
     conda = inputs.conda(arch)
-    texts = {name: ZIG / text for name, (_, text) in LINKED_IN.items()}
+    (blake3,) = inputs.debian(arch).glob("usr/share/cargo/registry/blake3-*")
+    texts = {name: ZIG / text for name, (_, text) in LINKED_IN.items()} | {"blake3": blake3 / "LICENSE_CC0"}
     for name, text in {**texts, "zstd": conda / "zstd/info/licenses/LICENSE"}.items():
         write(work / "licenses" / name, text.read_bytes())
     defines = {
@@ -48,6 +49,7 @@ def build(arch: str, out: Path) -> Path:
         "CMAKE_BUILD_WITH_INSTALL_RPATH": "ON",  # or the build folder's length shows in the files
         "CMAKE_LINK_DEPENDS_USE_LINKER": "OFF",  # zig lacks the option
         "CW_STATIC_OPTIONS": f"--target={arch}-linux-musl",  # zig has no static glibc
+        "BLAKE3_SOURCE": blake3 / "c",
         "ZSTD_HEADER": conda / "zstd/include",
         "ZSTD_LIBRARY": conda / "zstd/lib/libzstd.so",
         "CW_SHIP_ZSTD": "ON",

@@ -436,6 +436,15 @@ class SnapshotAmbiguousError(CwError):
     exit_code = ExitCode.USAGE
 
 
+class LibcryptoMissingError(CwError):
+    """An encrypted repository needs OpenSSL's libcrypto, 1.1 or newer, and none of these has it: {tried}.
+
+    Fix: `apt-get install libssl3`, or `dnf install openssl-libs`.
+    """
+
+    code = "libcrypto-missing"
+
+
 class MemoryBudgetError(CwError):
     """A memory budget of {given} MiB is too small to store a snapshot; it takes at least {needed} MiB.
 

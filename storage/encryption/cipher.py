@@ -58,7 +58,9 @@ class PackCipher:
         """
         self.overhead = TAG_SIZE if salt else 0
         """Bytes that encryption adds to each chunk and to the footer."""
-        self._cipher = AESGCM(derive_key(master, salt, "pack")) if master and salt else None
+        self.secret = derive_key(master, salt, "pack") + salt if master and salt else None
+        """The pack's key followed by its salt, for storage_c/cipher.c. None if the pack is not encrypted."""
+        self._cipher = AESGCM(self.secret[:KEY_SIZE]) if self.secret else None
 
     def encrypt(self, part: Bytes, offset: int, target: memoryview) -> None:
         """Encrypt `part`, a chunk or the pack's list of chunks, into the buffer `target`. `target` must be

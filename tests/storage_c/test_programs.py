@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.build import compile_c
-from tests.criu_cow_c.conftest import SANITIZERS
+from tests.storage_c.programs import sanitized
 
 
-@pytest.mark.parametrize("name", ["planes", "decode"])
+@pytest.mark.parametrize("name", ["planes", "cipher", "decode"])
 def test_nothing_is_touched_beyond_the_data(name: str, tmp_path: Path) -> None:
     """With vector instructions, as it is installed."""
     driver = Path(__file__).with_name(f"{name}_driver.c")
-    subprocess.run([compile_c([driver], tmp_path / name, "-O3", *SANITIZERS, "-lzstd")], check=True)
+    subprocess.run([sanitized(driver, tmp_path)], check=True)
