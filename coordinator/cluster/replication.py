@@ -117,7 +117,9 @@ class Replication:
         """
         troubles = [f"{name}: {tree['uncached']}" for name, tree in trees.items() if "uncached" in tree]
         try:
-            self.why_not = "; ".join(troubles) or self._replicate(pending, index)
+            self.why_not = "; ".join(troubles) or self._replicate(
+                pending, index if index.packs else self._repository.load_index()
+            )
         except InterruptedBySignalError:
             raise
         except CwError as error:
