@@ -2,8 +2,9 @@
 #define _GNU_SOURCE
 #include "mask_ranges.h"
 
+#include "maps_line.h"
+
 #include <errno.h>
-#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -52,12 +53,12 @@ static int load_maps(pid_t pid)
 	if (!file)
 		return -1;
 	while (getline(&line, &line_room, file) > 0) {
-		struct range r;
-		char perms[5], name[16] = "";
-		if (sscanf(line, "%" SCNx64 "-%" SCNx64 " %4s %*s %*s %*s %15s", &r.start, &r.end, perms, name) < 3)
+		struct cw_mapping m;
+		if (cw_parse_mapping(line, &m))
 			continue;
-		r.masked = perms[3] == 'p' && strncmp(name, "[vdso]", 6) && strncmp(name, "[vvar", 5) &&
-			   strncmp(name, "[vsyscall]", 10);
+		struct range r = { m.start, m.end, 0 };
+		r.masked = m.perms[3] == 'p' && strncmp(m.name, "[vdso]", 6) && strncmp(m.name, "[vvar", 5) &&
+			   strncmp(m.name, "[vsyscall]", 10);
 		if (maps.count == maps.room) {
 			size_t room = maps.room ? 2 * maps.room : 1024;
 			struct range *bigger = realloc(maps.range, room * sizeof(*bigger));

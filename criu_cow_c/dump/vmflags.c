@@ -3,11 +3,11 @@
 
 #include "../base/env.h"
 #include "../base/orphans.h"
+#include "maps_line.h"
 #include "timers.h"
 
 #include <errno.h>
 #include <fcntl.h>
-#include <inttypes.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -36,13 +36,15 @@ static const struct cw_vmflags_entry *find(const struct cw_vmflags_header *table
 	return low < table->count && e->pid == pid && e->start == start && e->end == end ? e : NULL;
 }
 
-/* The flags of a mapping that is not in the table: known only for plain private anonymous memory, which
- * processes map and unmap all the time. */
+/* The flags of a mapping that is not in the table: known only for what processes map and unmap all the time,
+ * which is plain private anonymous memory, and the shared memory in which data loaders pass their batches. */
 static const char *plain_flags(const char *perms, unsigned long inode, const char *name)
 {
 	static char text[32];
 
-	if (perms[3] != 'p' || inode || (*name && strncmp(name, "[anon:", 6)))
+	if (!strcmp(perms, "rw-s") && !strncmp(name, "/dev/shm/", 9))
+		return "rd wr sh mr mw me ms ";
+	if (perms[3] != 'p' || inode || (*name != '\n' && strncmp(name, "[anon:", 6)))
 		return NULL;
 	snprintf(text, sizeof(text), "%s%s%smr mw me ac ", perms[0] == 'r' ? "rd " : "", perms[1] == 'w' ? "wr " : "",
 		 perms[2] == 'x' ? "ex " : "");
@@ -51,18 +53,12 @@ static const char *plain_flags(const char *perms, unsigned long inode, const cha
 
 static int append_mapping(FILE *out, int pid, const struct cw_vmflags_header *table, const char *line)
 {
-	uint64_t start, end;
-	unsigned long inode;
-	char perms[5];
-	int name_at = 0;
+	struct cw_mapping mapping;
 
-	if (sscanf(line, "%" SCNx64 "-%" SCNx64 " %4s %*s %*s %lu %n", &start, &end, perms, &inode, &name_at) < 4)
+	if (cw_parse_mapping(line, &mapping))
 		return -1;
-	const struct cw_vmflags_entry *known = find(table, pid, start, end);
-	const char *name = line + name_at;
-	char bare[8] = "";
-	sscanf(name, "%7s", bare);
-	const char *flags = known ? known->flags : plain_flags(perms, inode, bare);
+	const struct cw_vmflags_entry *known = find(table, pid, mapping.start, mapping.end);
+	const char *flags = known ? known->flags : plain_flags(mapping.perms, mapping.inode, mapping.name);
 	if (!flags)
 		return -1;
 	return fprintf(out, "%sVmFlags: %.*s\n", line, (int)sizeof(known->flags), flags) < 0 ? -1 : 0;

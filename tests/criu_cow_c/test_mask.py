@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -162,3 +163,28 @@ def test_smaps_of_an_unknown_file_mapping_need_the_kernel(
     os.close(write_table(tmp_path / "table", {job.pid: known}))
     command = [drivers["vmflags"], str(job.pid), tmp_path / "table"]
     assert subprocess.run(command, capture_output=True, check=False).returncode == 1
+
+
+def test_smaps_of_a_loaders_new_batch_need_no_walk(drivers: dict[str, Path], tmp_path: Path) -> None:
+    script = """
+import mmap, sys, tempfile
+file = tempfile.TemporaryFile(dir="/dev/shm")
+file.truncate(4096)
+batch = mmap.mmap(file.fileno(), 0)
+print(flush=True)
+sys.stdin.read()
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as job:
+        job.stdout.readline()
+        known = dict(procfs.vm_flags(job.pid))
+        (batch,) = (m for m in procfs.mappings(job.pid) if m.name.startswith("/dev/shm/"))
+        real = known.pop((batch.start, batch.end))
+        os.close(write_table(tmp_path / "table", {job.pid: known}))
+        made = subprocess.check_output([drivers["vmflags"], str(job.pid), tmp_path / "table"], text=True)
+    assert {*flags_of(made)[f"{batch.start:08x}-{batch.end:08x}"].split(), "sd"} == {
+        *real.split(),
+        "sd",
+        "me",
+    }

@@ -119,6 +119,13 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
     ]
     for entry in mappings:
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
+        if vma.status & (images.VMA_FILE_SHARED | images.VMA_ANON_SHARED):
+            # A fork leaves out a shared mapping only for MADV_DONTFORK.
+            text = shadow.get((vma.start, vma.end))
+            madv = (
+                vma.madv | 1 << _MADVICE["dc"] if text is None else _patched_flags(vma, set(text.split()))[1]
+            )
+            entry.madv, changed = madv, changed or madv != vma.madv
         if not vma.is_stored:
             continue
         # criu moves the start of a stack down by its hidden guard page.

@@ -56,6 +56,12 @@ def test_advice_given_between_look_and_stop(monkeypatch: pytest.MonkeyPatch) -> 
     assert entry.flags == PRIVATE | NORESERVE
 
 
+def test_advice_for_shared_mappings(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared = [vma(at, at + 4096, flags=1, status=images.VMA_FILE_SHARED) for at in (START, END)]
+    Image(monkeypatch, *shared).put_right({(START, START + 4096): "rd wr sh dd"})
+    assert [entry.madv for entry in shared] == [1 << 16, 1 << 10]
+
+
 def test_a_stack_begins_below_its_hidden_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     image = Image(monkeypatch, vma(flags=PRIVATE | GROWSDOWN))
     image.put_right({(START + 4096, END): "rd wr gd"})
