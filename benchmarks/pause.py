@@ -6,7 +6,9 @@ all the time: the pause itself, and the copy-on-write faults after it.
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -20,6 +22,7 @@ from benchmarks import node_pause
 from benchmarks.gaps import SETTLE_SECONDS, longest_gap_ms, slope
 from benchmarks.peer import dump, fresh_folder
 from benchmarks.report import Report, Row, against, at_most, options_of
+from cw_snapshot.snapshot.kernel import tree
 from tests.build import compile_c
 from tests.containers.image import with_torch
 from tests.containers.runtimes import Podman
@@ -36,6 +39,7 @@ SHAPE_MIB = 16
 """Memory of each process where their number, or that of threads, is what is measured."""
 SHAPE_GOAL = {"threads_512": 1.2, "processes_64": 2.0}
 CONTAINER_GOAL = 1.2
+DDP_GOAL = 1 / 12
 SOCKETS = (1000, 10000)
 
 
@@ -123,12 +127,14 @@ def stalls(command: list[str | Path], rounds: int, *peer_options: str) -> tuple[
     return mine, peers
 
 
-def training(rounds: int) -> tuple[list[float], list[float]]:
+def training_rows(rounds: int) -> list[Row]:
     """Longest pause between two steps of a DDP job (2 ranks with 2 loader workers each, and their
-    launcher), less a usual step."""
+    launcher), less a usual step. The least that shadows can cost is a fork that each process makes itself.
+    """
     with engine() as e:
-        out = e.folder / "out"
-        command = [sys.executable, "-u", Path("examples/train_ddp.py").absolute(), "--out", out]
+        out, train = e.folder / "out", Path("examples/train_ddp.py").absolute()
+        forker = compile_c([Path("benchmarks/jobs/self_fork.c")], e.folder / "fork.so", "-shared", "-fPIC")
+        command = ["env", f"LD_PRELOAD={forker}", sys.executable, "-u", train, "--out", out]
         e.job("ddp", [*command, "--steps", "1000000", "--times"], "--nproc-per-node", "2")
         eventually("it trains", lambda: len(losses(out).get(0, [])) > 50)
 
@@ -143,8 +149,19 @@ def training(rounds: int) -> tuple[list[float], list[float]]:
             dump(e.root("ddp"), fresh_folder("peer"))
 
         mine, peers = rounds_of(rounds, lambda: stall(lambda: e.take("ddp")), lambda: stall(theirs))
+        pids = [member.pid for member in tree.find(e.root("ddp")).living if member.pid != e.root("ddp")]
+
+        def forks_alone() -> None:
+            for pid in pids:
+                os.kill(pid, signal.SIGRTMAX)
+            time.sleep(1)
+
+        forks = [stall(forks_alone) for _ in range(rounds)]
     shutil.rmtree(fresh_folder("peer"))
-    return mine, peers
+    return [
+        against("gap_ddp_6proc", mine, peers, unit="ms", peer=PEER, most=DDP_GOAL),
+        against("gap_ddp_vs_forks", mine, forks, unit="ms", peer="each process forks itself"),
+    ]
 
 
 def fresh_job(program: Path | None, *, contained: bool) -> float:
@@ -203,10 +220,14 @@ def add_socket_rows(report: Report, counts: Sequence[int], rounds: int) -> None:
 def main() -> int:
     parser = options_of(__doc__ or "")
     parser.add_argument("--containers", action="store_true", help="only the rows about containers")
+    parser.add_argument("--ddp", action="store_true", help="only the rows of the DDP job")
     parser.add_argument("--rounds", type=int, help="for each row (7)")
     options = parser.parse_args()
     report = Report("pause")
     rounds = options.rounds or (1 if options.quick else 7)
+    if options.ddp:
+        report.rows += training_rows(rounds)
+        return report.finish(options.json)
     sizes = QUICK_SIZES_GIB if options.quick else SIZES_GIB
     with tempfile.TemporaryDirectory() as folder:
         program = compile_c([Path("benchmarks/jobs/writer.c")], Path(folder) / "writer", "-O2", "-lpthread")
@@ -232,8 +253,7 @@ def main() -> int:
             )
             report.add(against(name, mine, peers, unit="ms", peer=PEER, most=SHAPE_GOAL.get(name)))
     add_socket_rows(report, SOCKETS[:1] if options.quick else SOCKETS, rounds)
-    mine, peers = training(rounds)
-    report.add(against("gap_ddp_6proc", mine, peers, unit="ms", peer=PEER))
+    report.rows += training_rows(rounds)
     node_pause.add_rows(report, rounds=rounds, quick=options.quick)
     return report.finish(options.json)
 
