@@ -135,6 +135,7 @@ class Agent:
         self._under_way: list[wire.Begin] = []
         """The coordinator's first message (`Begin`) of each operation that is running on this node."""
         self._standbys = StandbyRegistry(settings.state_dir)
+        self._host = ""
         self._port: int | None = None
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
@@ -143,7 +144,8 @@ class Agent:
         the cache.
         """
         self.moves.start(address)
-        self._port = int(address.rpartition(":")[2])
+        host, _, port = address.rpartition(":")
+        self._host, self._port = host.strip("[]"), int(port)
         self._exempt_agent_port()
         if self._settings.cache_size:
             from cw_snapshot.coordinator.node import cache_service
@@ -351,6 +353,8 @@ class Agent:
             yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
             _drain(messages)
             return
+        if begin.take.group.trees[:1] == [begin.tree]:
+            begin.take.group.host = self._host  # the name that others dial may mean another address here
         self._under_way.append(begin)
         record = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
         ours, theirs = socket.socketpair()

@@ -26,10 +26,12 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
+from cw_snapshot.coordinator.claims.member import GroupMember
 from cw_snapshot.coordinator.node import spawner
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.wire_checks import check_begin
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import (
     ENDINGS,
     BarrierParticipant,
@@ -40,6 +42,7 @@ from cw_snapshot.coordinator.protocol.barrier import (
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
+from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeTakeRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.broker import WireBroker
@@ -99,7 +102,11 @@ class OperationWorker:
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
         Once it is set, a running phase fails at its next progress report.
         """
+        self._progress_due = 0.0
+        self._others_advanced = 0.0
+        """When the coordinator last said that other trees make progress."""
         self.broker = WireBroker(self.send)
+        self._group: GroupMember | None = None
 
     @property
     def node(self) -> str:
@@ -113,13 +120,24 @@ class OperationWorker:
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
 
+    def join_group(self, request: GroupRequest, tree: int) -> GroupMember:
+        """Return the broker for a take whose claims stay in a group. Call this before :meth:`run`."""
+        self._group = GroupMember(request, tree)
+        if self._group.port:
+            self.send(wire.FromNode(claims_port=self._group.port))
+        return self._group
+
     def progress(self, done: int, total: int) -> None:
-        """Tell the coordinator how many of its bytes the running phase has processed.
+        """Tell the coordinator how many of its bytes the running phase has processed: at first, at the end,
+        and once a second between.
 
         :raises NodeGaveUpError: the phase was abandoned.
         """
         if self._no_more:
             raise NodeGaveUpError(why=self._no_more)
+        if (now := time.monotonic()) < self._progress_due and not 0 < done == total:
+            return
+        self._progress_due = now + deadlines.PROGRESS.total_seconds()
         told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
         try:
             self.send(wire.FromNode(progress=told))
@@ -147,6 +165,10 @@ class OperationWorker:
             kind = message.WhichOneof("body")
             if kind == "claims":
                 self.broker.deliver(message.claims)
+            elif kind == "claims_port" and self._group:
+                self._group.connect(message.claims_port)
+            elif kind == "others_advance":
+                self._others_advanced = time.monotonic()
             elif kind == "command":
                 try:
                     phase = Phase(message.command.phase)
@@ -168,6 +190,8 @@ class OperationWorker:
     def _abandon(self, participant: Participant, why: str) -> None:
         self._no_more = self._no_more or why
         self.broker.disconnect()
+        if self._group:
+            self._group.close()
         self._replies.put("")
         participant.interrupt(why)
 
@@ -178,6 +202,8 @@ class OperationWorker:
             try:
                 message = self._inbox.get(timeout=self._seconds_left(participant))
             except queue.Empty:
+                if self._seconds_left(participant):
+                    continue
                 why = f"no GO came within {participant.pause_limit:g} s: the job resumes by itself"
                 self._react(participant, self._barrier.lose_coordinator(why))
                 continue
@@ -205,7 +231,8 @@ class OperationWorker:
     def _seconds_left(self, participant: Participant) -> float | None:
         if participant.stopped_since is None:
             return None
-        return max(0.0, participant.stopped_since + participant.pause_limit - time.monotonic())
+        since = max(participant.stopped_since, self._others_advanced)
+        return max(0.0, since + participant.pause_limit - time.monotonic())
 
     def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
         result: JsonObject = {}
@@ -226,7 +253,7 @@ class OperationWorker:
                     if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, worse)
             elif reaction is not None:
-                why_not = ""
+                why_not, self._progress_due = "", 0.0
                 try:
                     result = participant.run_phase(reaction.phase)
                 except Exception as error:
@@ -282,6 +309,10 @@ def participant_of(
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
         confer=worker.exchange,
     )
+    request = from_wire(begin)
+    if isinstance(request, NodeTakeRequest) and request.group:
+        group = worker.join_group(request.group, request.tree)
+        context = replace(context, broker=group, group=group)
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
         entry, uploads = own.entry(begin.job, begin.take.shelf), context.settings.upload_limit
@@ -292,7 +323,7 @@ def participant_of(
         context = replace(
             context, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
         )
-    return participant_for(from_wire(begin), context)
+    return participant_for(request, context)
 
 
 def settings_for(begin: wire.Begin, settings: Settings) -> Settings:

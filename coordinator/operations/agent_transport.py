@@ -38,8 +38,9 @@ PhaseInput = ShadowInput | FetchInput | PreCopyInput | RebuildInput
 
 
 class AgentTransport(Transport):
-    """The coordinator's gRPC streams to the participants of one operation, by participant name. Their
-    questions about who stores a chunk are answered as they arrive.
+    """The coordinator's gRPC streams to the participants of one operation, by participant name.
+
+    :param broker: answers the claims of trees that have no group.
     """
 
     def __init__(
@@ -51,6 +52,10 @@ class AgentTransport(Transport):
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, PhaseInput] = {}
+        names = {begin.tree: name for name, begin in begins.items()}
+        self._rest_of_group = {
+            name: [names[tree] for tree in begin.take.group.trees[1:]] for name, begin in begins.items()
+        }
         wait_for(self._start(clients, begins))
 
     def attach_inputs(self, inputs: Mapping[str, PhaseInput]) -> None:
@@ -70,6 +75,9 @@ class AgentTransport(Transport):
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
         self._send(wire.ToNode(), {m: wire.ToNode(reply=json.dumps(reply)) for m, reply in replies.items()})
+
+    def others_advance(self) -> None:
+        self._send(wire.ToNode(others_advance=wire.Nothing()))
 
     def finish(self, *, durable: bool) -> None:
         """End the operation normally on every node."""
@@ -113,6 +121,9 @@ class AgentTransport(Transport):
                     self.inbox.put(InboxMessage(participant, done))
                 elif kind == "question":
                     self.inbox.put(InboxMessage(participant, RoundReport(json.loads(message.question))))
+                elif kind == "claims_port":
+                    for other in self._rest_of_group[participant]:
+                        self._outboxes[other].put_nowait(wire.ToNode(claims_port=message.claims_port))
                 elif kind == "claim":
                     claims = answer_claim(self._broker, message.claim)
                     self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))

@@ -5,6 +5,7 @@ agent.
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -49,12 +50,12 @@ from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
-from cw_snapshot.coordinator.protocol.node_requests import NodeRequest, NodeRestoreRequest
+from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
-from cw_snapshot.coordinator.protocol.wire.service import NCCL_PROTOCOL
+from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
@@ -250,6 +251,13 @@ class ClusterExecutor(Executor):
     def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:
         assert self._transport is not None
         self._transport.attach_inputs(inputs)
+
+    def claims_in_groups(self, job: str) -> bool:
+        return all(facts.protocol >= GROUPS_PROTOCOL for facts in self.connect(job, self.nodes).values())
+
+    def group_request(self, trees: Sequence[int]) -> GroupRequest:
+        host = self.cluster.address(self.nodes[trees[0]]).rpartition(":")[0].strip("[]")
+        return GroupRequest(tuple(trees), host, secrets.token_bytes(32))
 
     def supports_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())

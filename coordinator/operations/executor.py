@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
-from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
+from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.recording import Operation, operation
@@ -134,13 +134,14 @@ class Executor(ABC):
 
     def fit_pause_limit(self, job: str, nodes: Sequence[str], root: int = 0, *, moving: bool = False) -> None:
         """Unless the user has set `max_pause`, lengthen this operation's pause limit to suit the tree with
-        the most sockets. They take time to dump, and all other trees wait for it.
+        the most sockets, and the number of trees. Sockets take time to dump, and all trees wait for the last.
 
         :param nodes: the node of each tree.
         :param root: the pid of a job that has no record.
         """
         if self.settings.max_pause is None:
             more = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
+            more += deadlines.pause_for_trees(len(nodes))
             self._held.callback(setattr, self, "settings", self.settings)
             self.settings = replace(self.settings, max_pause=self.settings.pause_limit + more)
 
@@ -237,6 +238,14 @@ class Executor(ABC):
         """Send participants, along with the next phase, the TCP connection ends that criu could not dump and
         whose other end they may hold. A lone participant needs none.
         """
+
+    def claims_in_groups(self, job: str) -> bool:
+        """Return whether the job's trees answer each other's claims. If not, the coordinator does."""
+        return False
+
+    def group_request(self, trees: Sequence[int]) -> GroupRequest:
+        """Return what the trees of one group need to reach its first. Only if :meth:`claims_in_groups`."""
+        raise NotImplementedError
 
     def supports_nccl(self, job: str) -> bool:
         """Return whether all nodes can destroy and recreate NCCL communicators. If not, they refuse jobs that

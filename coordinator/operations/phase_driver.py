@@ -11,7 +11,8 @@ from datetime import timedelta
 from itertools import pairwise
 from typing import cast
 
-from cw_snapshot.coordinator.protocol.barrier import ENDINGS, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import ENDINGS, RESTORE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseKey, ResultT
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.transport import (
@@ -87,6 +88,11 @@ class PhaseDriver:
         self._progress = progress
         self._open = set(barrier.nodes)
         self._unsure: set[str] = set()
+        self._deadline = 0.0
+        self._bytes_done: dict[str, int] = {}
+        self._most_bytes = 0
+        """The largest total that a participant has reported."""
+        self._told_waiting = time.monotonic()
         self.result = OperationResult(barrier)
 
     def run_to_end(
@@ -159,11 +165,14 @@ class PhaseDriver:
             phase = following
 
     def _await(self, phase: Phase) -> Phase | None:
-        """Collect the participants' answers to one phase. Returns the phase to send next."""
+        """Collect the participants' answers to one phase. Returns the phase to send next.
+
+        The phase does not time out while answers keep arriving, or while it moves bytes outside a pause.
+        """
         limit = self._limits[phase]
-        deadline = time.monotonic() + limit.total_seconds()
+        self._deadline = time.monotonic() + limit.total_seconds()
         while True:
-            left = deadline - time.monotonic()
+            left = self._deadline - time.monotonic()
             try:
                 arrived = self._transport.inbox.get(timeout=max(0.0, left))
             except queue.Empty:
@@ -179,6 +188,7 @@ class PhaseDriver:
         node, what = arrived.node, arrived.what
         if isinstance(what, BytesDone):
             self._progress(node, what.done, what.total)
+            self._note_progress(node, what)
             return None
         if isinstance(what, RoundReport):
             self._round[node] = what.report
@@ -193,11 +203,26 @@ class PhaseDriver:
                 self._record_error(node, what.error)
             why = getattr(what.error, "plain", what.error.message) if what.error else "its worker ended"
             return self._barrier.fail(f"{node}: {why}")
+        self._extend_deadline(deadlines.NETWORK)
         if what.vote.yes:
             self.result.by_phase.setdefault(what.vote.phase, {})[node] = what.result
         elif what.error is not None:
             self._record_error(node, what.error)
         return self._barrier.vote(what.vote)
+
+    def _extend_deadline(self, at_least: timedelta) -> None:
+        self._deadline = max(self._deadline, time.monotonic() + at_least.total_seconds())
+
+    def _note_progress(self, node: str, progress: BytesDone) -> None:
+        phase, now = self._barrier.phase, time.monotonic()
+        self._most_bytes = max(self._most_bytes, progress.total)
+        if phase not in deadlines.RENEWED_BY_PROGRESS or self._bytes_done.get(node) == progress.done:
+            return
+        self._bytes_done[node] = progress.done
+        self._extend_deadline(self._limits[phase])
+        if self._barrier.phases == RESTORE and now - self._told_waiting >= deadlines.ADVANCE.total_seconds():
+            self._told_waiting = now
+            self._transport.others_advance()
 
     def _record_error(self, node: str, error: CwError) -> None:
         known = self.result.errors.get(node)
@@ -210,13 +235,14 @@ class PhaseDriver:
         """
         done = self._barrier.outcome is BarrierOutcome.DONE
         self._transport.close()
-        deadline = time.monotonic() + limit.total_seconds()
+        self._deadline = time.monotonic() + (limit + deadlines.freeing(self._most_bytes)).total_seconds()
         while self._open:
             try:
-                arrived = self._transport.inbox.get(timeout=max(0.0, deadline - time.monotonic()))
+                arrived = self._transport.inbox.get(timeout=max(0.0, self._deadline - time.monotonic()))
             except queue.Empty:
                 break
             if isinstance(arrived.what, StreamEnded):
+                self._extend_deadline(deadlines.NETWORK)
                 self._open.discard(arrived.node)
                 # One that never heard of the operation's end: the stream broke.
                 if arrived.what.error is not None:

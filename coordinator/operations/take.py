@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
 
+from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
 from cw_snapshot.coordinator.node.operations.take_errors import (
@@ -22,6 +25,7 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
@@ -95,6 +99,7 @@ def _phase_driver(
     repository: Repository | None,
     index: ChunkIndex,
     cache_entry: str = "",
+    groups: Sequence[Sequence[int]] = (),
 ) -> PhaseDriver:
     """Send the take's requests to the nodes, and return the driver of its phases. Without a repository it is
     a dry run.
@@ -104,6 +109,9 @@ def _phase_driver(
         request.node_request(tree, plan_only=repository is None) for tree in range(len(executor.nodes))
     ]
     node_requests = [replace(one, shelf=cache_entry) for one in node_requests]
+    for group in map(executor.group_request, groups):
+        for tree in group.trees:
+            node_requests[tree] = replace(node_requests[tree], group=group)
     if request.gpu and executor.supports_nccl(request.job):
         node_requests = [replace(one, nccl=executor.settings.nccl_timeout) for one in node_requests]
     rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout)))
@@ -127,7 +135,8 @@ def _take(
     index = repository.load_index()
     caches = executor.replication(repository)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
-    driver = _phase_driver(request, executor, repository, index, cache_entry)
+    groups = _groups(request.job, executor, repository)
+    driver = _phase_driver(request, executor, repository, index, cache_entry, groups)
     report.local, attempt.conducted = executor.tree_report, driver.result
 
     @cache
@@ -181,6 +190,18 @@ def _take(
         report.warn("clocks", remark)
 
 
+def _groups(job: str, executor: Executor, repository: Repository) -> list[list[int]]:
+    """Return the groups of trees that share their claims; none if the coordinator answers all claims."""
+    if not executor.claims_in_groups(job):
+        return []
+    samples: list[str] = []
+    if len(executor.nodes) > GROUP_SIZE:
+        with suppress(CwError):  # the trees are then grouped in order
+            for last in repository.list_snapshots(job)[-1:]:
+                samples = summary_of(repository.read_commit(last)).get("samples", [])
+    return choose_groups(len(executor.nodes), samples)
+
+
 def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
     """Fill the report with what the participants have reported."""
     names = participant_names(executor.nodes)
@@ -206,6 +227,9 @@ def _build_commit(
     stored, now = list(report.node_facts.values()), datetime.now(UTC)
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
+    samples = [one.pop("sample", "") for one in stored]  # not for the report
+    if len(samples) > GROUP_SIZE and any(samples):
+        summary["samples"] = samples
     trees = zip(executor.nodes, stored, strict=True)
     return Commit(
         job=request.job,

@@ -141,7 +141,7 @@ class Barrier:
         self.outcome: BarrierOutcome | None = None
         self.why: list[str] = []
         """The reasons for which the operation ended early, each with its node."""
-        self._phases = tuple(phases)
+        self.phases = tuple(phases)
         self._at = 0
         self._yes: set[str] = set()
 
@@ -150,7 +150,7 @@ class Barrier:
         """The phase that the nodes are running now; after the operation has ended, the last one that was
         begun.
         """
-        return self._phases[self._at]
+        return self.phases[self._at]
 
     @property
     def waiting_for(self) -> frozenset[str]:
@@ -173,7 +173,7 @@ class Barrier:
         self._yes.add(vote.node)
         if self._yes != self.nodes:
             return None
-        if self._at + 1 == len(self._phases):
+        if self._at + 1 == len(self.phases):
             self.outcome = BarrierOutcome.DONE
             return None
         self._at += 1
@@ -185,10 +185,10 @@ class Barrier:
         if self.outcome:
             return None
         self.why.append(why)
-        if Phase.WENT in self._phases[: self._at + 1]:
+        if Phase.WENT in self.phases[: self._at + 1]:
             self.outcome = BarrierOutcome.IN_DOUBT
             return Phase.SETTLE
-        gone = Phase.GO in self._phases[: self._at + 1]
+        gone = Phase.GO in self.phases[: self._at + 1]
         self.outcome = BarrierOutcome.LOST if gone else BarrierOutcome.ABORTED
         return Phase.ABORT
 

@@ -33,6 +33,8 @@ PAGES = 24 * 3600 * _SECOND
 """The time limit of a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a
 lost node is noticed sooner by its broken gRPC stream.
 """
+RENEWED_BY_PROGRESS = (Phase.FETCH, Phase.PAGES, Phase.UPLOAD, Phase.AHEAD)
+"""The phases whose time limit begins anew whenever a node has moved more bytes."""
 PLAN = 600 * _SECOND
 """The time limit of the phase PLAN, an operation's first checks, which may have to compute digests of the
 job's files.
@@ -43,8 +45,10 @@ a shorter limit for its own copy (snapshot/timing.py).
 """
 HOLD = 300 * _SECOND
 """How long a half-restored, stopped tree waits for the job's other trees before its node kills it. The wait
-applies twice: before the tree's pages are written, and after.
+applies twice: before the tree's pages are written, and after. It begins anew while the others write pages.
 """
+ADVANCE = HOLD / 10
+"""How often the coordinator of a restore tells the waiting trees that others still write pages."""
 NCCL_LEASE = 10 * _SECOND
 """Ranks whose NCCL calls are held back for a take resume by themselves if they hear nothing from the worker
 for this long.
@@ -58,6 +62,12 @@ QUIESCE_RETRY = 0.3 * _SECOND
 """How long the ranks run between two tries to reach a quiesce point."""
 DIAL = 10 * _SECOND
 """Time for a migration's destination to connect to its source."""
+CLAIMS_DIAL = 3 * _SECOND
+"""Time for each step in which a tree connects to the first tree of its group. It begins before the pause."""
+CLAIMS_ANSWER = 30 * _SECOND
+"""How long a tree waits for the answer to its claims. After that it stores its chunks without asking."""
+PROGRESS = _SECOND
+"""How often a node reports its progress."""
 OUTCOME_RETRY = 0.2 * _SECOND
 """How often a node with a paused tree asks whether its migration was committed or aborted."""
 DISCARD = 120 * _SECOND
@@ -86,6 +96,10 @@ _CONNECTION = _SECOND / 1000
 """The time that each TCP connection of a tree adds to the limits for dumping and restoring that tree. criu
 needs about a third of this time to dump a connection, and less to rebuild one.
 """
+_TREE = _SECOND / 500
+"""The time that each tree adds to the default pause limit. The coordinator needs about half of it for that
+tree's messages in the pause.
+"""
 FIRST_STEP = 60 * _SECOND
 """How long `recover` watches the restored job's output for its first training step."""
 
@@ -102,15 +116,14 @@ class DeadlineInputs:
 def take_limits(
     size: DeadlineInputs, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
 ) -> TakeLimits:
-    """Return the time limits for the steps of one tree's take. They are capped at `max_pause`, except with
-    `stop`, where the job ends anyway.
+    """Return the time limits for the steps of one tree's take. The dump may use all of `max_pause`. Nothing
+    gets more, except with `stop`, where the job ends anyway.
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
     skeleton = 10 * _SECOND + _SECOND * size.processes / 100 + _CONNECTION * size.connections
     shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
-    if not stop:
-        skeleton, shadow = min(skeleton, max_pause), min(shadow, max_pause)
+    skeleton, shadow = (max(skeleton, max_pause), shadow) if stop else (max_pause, min(shadow, max_pause))
     return TakeLimits(
         open=OPEN,
         stop=STOP_TRY,
@@ -144,11 +157,21 @@ def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
     return (_CONNECTION * sockets * (3 if moving else 1)) // _SECOND * _SECOND
 
 
+def pause_for_trees(trees: int) -> timedelta:
+    """Return what the barrier between so many trees adds to the default pause limit, in whole seconds."""
+    return _TREE * trees // _SECOND * _SECOND
+
+
+def freeing(nbytes: int) -> timedelta:
+    """Return the time limit for the kernel to free this much memory of killed processes."""
+    return _SECOND * nbytes / (2 << 30)
+
+
 def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
     """Return how long a tree that is stopped for a take waits for the job's other trees, before its node
-    aborts and resumes it: `max_pause`, or a fixed, generous time with `take --stop`.
+    aborts and resumes it: `max_pause`, and at least a fixed, generous time with `take --stop`.
     """
-    return HOLD if stop else max_pause
+    return max(HOLD, max_pause) if stop else max_pause
 
 
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:

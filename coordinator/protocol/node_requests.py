@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
@@ -30,6 +30,17 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
     from cw_snapshot.snapshot.containers.placeholder import Placeholder
     from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRequest:
+    """The trees with which a tree shares its claims in a take; `Group` in wire/agent.proto explains the
+    fields.
+    """
+
+    trees: tuple[int, ...]
+    host: str
+    key: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +70,10 @@ class NodeTakeRequest:
     """The name of the entry in the node's cache to which this take's pages go before they are uploaded; empty
     to bypass the cache.
     """
+    group: GroupRequest | None = None
+    """None if the coordinator answers the tree's claims: on one machine, or if an agent is too old."""
+    previous: Mapping[str, Any] | None = None
+    """Where the chunks of the tree's previous snapshot are, as JSON."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:

@@ -90,6 +90,11 @@ class Transport(ABC):
         :class:`StreamEnded`.
         """
 
+    def others_advance(self) -> None:  # noqa: B027
+        """Tell the participants that wait for others that those make progress, which restarts their limit for
+        waiting. A lone participant waits for nobody.
+        """
+
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
         """End one round of the search for a quiesce point, by sending each participant its reply. Only the
         transport to agents implements this.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Sequence
 
 from cw_snapshot.storage.format.chunk_ids import ids_from_list
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.interfaces import Claim
+from cw_snapshot.storage.write.claimed_chunks import ClaimedChunks
 
 
 class LocalBroker:
@@ -17,19 +17,10 @@ class LocalBroker:
 
     def __init__(self, index: ChunkIndex) -> None:
         self._index = index
-        self._lock = threading.Lock()
-        self._claimed: set[bytes] = set()
+        self._claimed = ClaimedChunks()
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
         known = self._index.contains(ids_from_list(ids)).tolist()
-        answers = []
-        with self._lock:
-            for chunk, is_known in zip(ids, known, strict=True):
-                if is_known:
-                    answers.append(Claim.KNOWN)
-                elif chunk in self._claimed:
-                    answers.append(Claim.PEER)
-                else:
-                    self._claimed.add(chunk)
-                    answers.append(Claim.YOURS)
-        return answers
+        unknown = [chunk for chunk, is_known in zip(ids, known, strict=True) if not is_known]
+        answers = iter(self._claimed.claim(unknown))
+        return [Claim.KNOWN if is_known else next(answers) for is_known in known]

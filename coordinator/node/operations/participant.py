@@ -23,6 +23,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
+    from cw_snapshot.coordinator.claims.member import GroupMember
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,8 @@ class OperationContext:
     """For a restore from the agents' caches: the bytes of snapshot data read so far, keyed by where they came
     from (a cache, or the store).
     """
+    group: GroupMember | None = None
+    """For a take whose claims stay in a group of trees: the same object as `broker`."""
 
     @property
     def guard_log(self) -> Path:

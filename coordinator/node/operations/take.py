@@ -63,6 +63,13 @@ from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd
 from cw_snapshot.storage.write.writer import TreeWriter
 
 
+def _without_group(why: str) -> Finding:
+    fix = "let the nodes reach every TCP port of each other's agent address"
+    return Finding(
+        "claims-link", Severity.WARNING, "data that other nodes have too is stored again", why, fix
+    )
+
+
 class TakeParticipant(Participant):
     """Runs the phases of a take for one tree on this node: preflight, the pause, and storing its pages.
 
@@ -299,7 +306,11 @@ class TakeParticipant(Participant):
         report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
         self._context.stage("pages")
         begun, reported = time.monotonic(), len(node.notes)
+        if group := self._context.group:
+            group.wait_until_connected()
         manifest = self._upload.finish()
+        if group and group.trouble:
+            node.notes.append(_without_group(group.trouble))
         report.findings += node.notes
         report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
         self._note_time()
@@ -313,6 +324,8 @@ class TakeParticipant(Participant):
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(time.monotonic() - begun, 3),
         }
+        if group:
+            result["sample"] = group.sample.hex()
         return {"uncached": troubles[0], **result} if troubles else result
 
     def _drain_cache(self) -> None:

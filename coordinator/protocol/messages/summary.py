@@ -55,6 +55,8 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
     """Each node's addresses on its management interfaces (those named mgmt*), by interface."""
     records: list[JobRecordJson | None]
     """Each tree's record in its node's state directory, as it was at the take."""
+    samples: list[str]
+    """Each tree's `ChunkSample`, by which the next take groups them; only if they don't fit in one group."""
     # On one machine:
     original: ProcessIdentity
     """The pid, start time and boot id of the root process that was taken, so that a restore can refuse while

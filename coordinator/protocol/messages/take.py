@@ -114,6 +114,8 @@ class StoredPages(TypedDict):
     """The digest of the repository object that lists the chunks in this tree's newly written packs; None if
     it wrote none.
     """
+    sample: NotRequired[str]
+    """A `ChunkSample` of the chunks that the tree has claimed in its group."""
     stats: WriteStatsJson
     extra_memory_bytes: int
     seconds: float

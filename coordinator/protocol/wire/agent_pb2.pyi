@@ -208,30 +208,36 @@ class Reply(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class ToNode(_message.Message):
-    __slots__ = ("begin", "command", "claims", "finish", "reply")
+    __slots__ = ("begin", "command", "claims", "finish", "reply", "claims_port", "others_advance")
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
     CLAIMS_FIELD_NUMBER: _ClassVar[int]
     FINISH_FIELD_NUMBER: _ClassVar[int]
     REPLY_FIELD_NUMBER: _ClassVar[int]
+    CLAIMS_PORT_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_ADVANCE_FIELD_NUMBER: _ClassVar[int]
     begin: Begin
     command: Command
     claims: Claims
     finish: Finish
     reply: str
-    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., claims: _Optional[_Union[Claims, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., reply: _Optional[str] = ...) -> None: ...
+    claims_port: int
+    others_advance: Nothing
+    def __init__(self, begin: _Optional[_Union[Begin, _Mapping]] = ..., command: _Optional[_Union[Command, _Mapping]] = ..., claims: _Optional[_Union[Claims, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., reply: _Optional[str] = ..., claims_port: _Optional[int] = ..., others_advance: _Optional[_Union[Nothing, _Mapping]] = ...) -> None: ...
 
 class FromNode(_message.Message):
-    __slots__ = ("vote", "claim", "progress", "question")
+    __slots__ = ("vote", "claim", "progress", "question", "claims_port")
     VOTE_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     QUESTION_FIELD_NUMBER: _ClassVar[int]
+    CLAIMS_PORT_FIELD_NUMBER: _ClassVar[int]
     vote: Vote
     claim: Claim
     progress: Progress
     question: str
-    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ...) -> None: ...
+    claims_port: int
+    def __init__(self, vote: _Optional[_Union[Vote, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., question: _Optional[str] = ..., claims_port: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
     __slots__ = ("epoch", "operation", "job", "repository", "pause_limit_seconds", "take", "restore", "move", "tree", "protocol", "repository_key")
@@ -260,7 +266,7 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "group", "previous")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +276,8 @@ class BeginTake(_message.Message):
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SHELF_FIELD_NUMBER: _ClassVar[int]
     CARRY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     root: int
     stop: bool
     force: bool
@@ -279,10 +287,22 @@ class BeginTake(_message.Message):
     nccl_seconds: float
     shelf: str
     carry_bytes: int
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ...) -> None: ...
+    group: Group
+    previous: str
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ..., group: _Optional[_Union[Group, _Mapping]] = ..., previous: _Optional[str] = ...) -> None: ...
+
+class Group(_message.Message):
+    __slots__ = ("trees", "host", "key")
+    TREES_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    trees: _containers.RepeatedScalarFieldContainer[int]
+    host: str
+    key: bytes
+    def __init__(self, trees: _Optional[_Iterable[int]] = ..., host: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
-    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts")
+    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts", "locations")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -326,6 +346,7 @@ class BeginRestore(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     INTO_FIELD_NUMBER: _ClassVar[int]
     WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
+    LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     manifest: str
     manifest_size: int
     snapshot: str
@@ -341,7 +362,8 @@ class BeginRestore(_message.Message):
     trust: bool
     into: Placeholder
     whereabouts: str
-    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ...) -> None: ...
+    locations: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ..., locations: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Placeholder(_message.Message):
     __slots__ = ("pid", "starttime", "tether")

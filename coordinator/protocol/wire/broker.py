@@ -1,5 +1,5 @@
-"""Lets a node ask the coordinator which of its chunks to store, so that only one node of a take stores each
-chunk.
+"""Lets a node ask the coordinator which of its chunks to store. This serves takes in which the coordinator or
+an agent is too old for groups (coordinator/claims).
 """
 
 from __future__ import annotations

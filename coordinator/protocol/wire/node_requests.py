@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
 from cw_snapshot.coordinator.protocol.node_requests import (
     AddressTables,
+    GroupRequest,
     MigrationRole,
     NodeMigrationRequest,
     NodeRequest,
@@ -56,10 +57,14 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
                 carry_bytes=settings.carry_size,
                 gpu=request.gpu,
                 shelf=request.shelf,
+                previous="" if request.previous is None else json.dumps(request.previous),
                 nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
                 plan_only=request.plan_only,
             )
         )
+        if request.group:
+            begin.protocol = service.GROUPS_PROTOCOL
+            begin.take.group.CopyFrom(wire.Group(**asdict(request.group)))
         return begin
     if isinstance(request, NodeMigrationRequest):
         begin.protocol, begin.pause_limit_seconds = (
@@ -122,7 +127,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
     one tree.
     """
     if begin.WhichOneof("kind") == "take":
-        take = begin.take
+        take, group = begin.take, begin.take.group
         return NodeTakeRequest(
             begin.job,
             begin.tree,
@@ -133,6 +138,8 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             take.plan_only,
             nccl=timedelta(seconds=take.nccl_seconds) or None,
             shelf=take.shelf,
+            previous=json.loads(take.previous or "null"),
+            group=GroupRequest(tuple(group.trees), group.host, group.key) if group.trees else None,
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move

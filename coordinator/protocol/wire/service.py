@@ -61,6 +61,7 @@ PLAN_PROTOCOL = 4
 """The lowest protocol version with which an agent can serve `take --plan`."""
 MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
+GROUPS_PROTOCOL = 7
 
 
 def needed_protocol(*, gpu: bool) -> int:

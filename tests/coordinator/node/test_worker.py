@@ -3,11 +3,15 @@ from __future__ import annotations
 import socket
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
+from cw_snapshot.coordinator.node import worker as worker_module
 from cw_snapshot.coordinator.node.operations.participant import Participant
 from cw_snapshot.coordinator.node.worker import OperationWorker, settings_for
-from cw_snapshot.coordinator.protocol.barrier import TAKE, BarrierParticipant, Phase
+from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, BarrierParticipant, Phase
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
@@ -65,3 +69,31 @@ def test_harm_in_the_undoing_is_told() -> None:
     assert [vote and vote.vote.yes for vote in votes] == [True, False]
     assert votes[1] is not None
     assert remote_errors.from_text(votes[1].vote.json, "n1").exit_code is ExitCode.HARMED
+
+
+def test_progress_is_sent_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=iter(n / 1000 for n in range(3500)).__next__)
+    monkeypatch.setattr(worker_module, "time", clock)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.settimeout(0)  # more messages than fit are dropped
+        worker = OperationWorker(FramedSocket(theirs), BarrierParticipant(1, "n1", TAKE))
+        for done in range(3500):
+            worker.progress(done, 3499)
+        theirs.shutdown(socket.SHUT_WR)
+        sent = iter(lambda: FramedSocket(ours).receive(wire.FromNode()), None)
+        assert [message.progress.done_bytes for message in sent] == [0, 1000, 2000, 3000, 3499]
+
+
+def test_a_restored_tree_waits_anew_when_others_advance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_module, "time", SimpleNamespace(monotonic=lambda: 50.0))
+    waiting = Unlucky()
+    waiting.stopped_since = 0.0
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        worker = OperationWorker(FramedSocket(theirs), BarrierParticipant(1, "n1", RESTORE))
+        assert worker._seconds_left(waiting) == 10
+        FramedSocket(ours).send(wire.ToNode(others_advance=wire.Nothing()))
+        ours.shutdown(socket.SHUT_WR)
+        worker.listen(waiting)
+        assert worker._seconds_left(waiting) == 60

@@ -9,12 +9,16 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.operations import phase_driver
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
-from cw_snapshot.coordinator.protocol.barrier import TAKE, Barrier, BarrierOutcome, Phase
-from cw_snapshot.coordinator.protocol.transport import InboxMessage, StreamEnded
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.transport import BytesDone, InboxMessage, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
@@ -156,3 +160,66 @@ def test_a_signal_whose_error_was_swallowed_still_aborts() -> None:
     assert Phase.STOP not in links.told
     assert barrier.outcome is not BarrierOutcome.DONE
     assert lead(Links())[0].run().raised is None
+
+
+class SlowLinks(Links):
+    """Nodes whose messages of one phase arrive at intervals, on a clock that only these advance."""
+
+    def __init__(self, phase: Phase, interval: float, messages: list[BytesDone | wire.Vote]) -> None:
+        super().__init__(lambda node, told: [] if told is phase else yes(node, told))
+        self.now, self.advances = 0.0, list[float]()
+        self._interval, self._messages, self._voters = interval, messages, list(NODES)
+        self._get, self.inbox.get = self.inbox.get, self._next  # type: ignore[method-assign, assignment]
+
+    def _next(self, timeout: float) -> InboxMessage:
+        if not self.inbox.empty():
+            return self._get()
+        if timeout < self._interval or not self._messages:
+            raise queue.Empty
+        self.now += self._interval
+        if isinstance(what := self._messages.pop(0), BytesDone):
+            return InboxMessage(NODES[-1], what)
+        node = self._voters.pop(0)
+        return InboxMessage(node, answer_of(what, node))
+
+    def others_advance(self) -> None:
+        self.advances.append(self.now)
+
+    def outcome(self, phases: tuple[Phase, ...], monkeypatch: pytest.MonkeyPatch) -> BarrierOutcome | None:
+        """Run the operation with a limit of one and a half intervals for each phase."""
+        monkeypatch.setattr(phase_driver, "time", SimpleNamespace(monotonic=lambda: self.now))
+        barrier = Barrier(EPOCH, NODES, phases)
+        limits = dict.fromkeys(phases, timedelta(seconds=1.5 * self._interval))
+        PhaseDriver(barrier, self, limits, lambda *_: None).run()  # type: ignore[arg-type]
+        return barrier.outcome
+
+
+def votes(phase: Phase) -> list[wire.Vote]:
+    return [wire.Vote(epoch=EPOCH, phase=phase.value, yes=True, json="{}")] * len(NODES)
+
+
+@pytest.mark.parametrize(
+    ("phase", "step", "outcome"),
+    [
+        (Phase.PAGES, 1, BarrierOutcome.DONE),
+        (Phase.PAGES, 0, BarrierOutcome.LOST),
+        (Phase.SHADOW, 1, BarrierOutcome.ABORTED),
+    ],
+)
+def test_progress_renews_the_limit_outside_the_pause(
+    phase: Phase, step: int, outcome: BarrierOutcome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    links = SlowLinks(phase, 0.5, [*(BytesDone(step * n, 99) for n in range(99)), *votes(phase)])
+    assert links.outcome(TAKE, monkeypatch) is outcome
+    assert not links.advances
+
+
+def test_a_phase_does_not_time_out_while_answers_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert SlowLinks(Phase.STOP, 0.9, [*votes(Phase.STOP)]).outcome(TAKE, monkeypatch) is BarrierOutcome.DONE
+
+
+def test_restored_trees_are_told_to_wait_for_a_slow_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    links = SlowLinks(Phase.PAGES, 1, [*(BytesDone(n, 999) for n in range(999)), *votes(Phase.PAGES)])
+    assert links.outcome(RESTORE, monkeypatch) is BarrierOutcome.DONE
+    gaps = [later - earlier for earlier, later in pairwise([0.0, *links.advances, links.now])]
+    assert max(gaps) < deadlines.HOLD.total_seconds() / 2 and len(gaps) < 50

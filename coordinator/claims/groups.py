@@ -1,0 +1,68 @@
+"""Divide a job's trees into the groups within which a take stores each new chunk only once.
+
+Trees that hold replicas should meet in a group. They are recognized by a sample of the chunks that each
+claimed in the last take: the smallest ids. Since ids are hashes, two samples overlap about as much as the
+trees' chunks do (MinHash).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+GROUP_SIZE = 8
+"""The most trees in a group. Its first tree keeps and answers the claims of all."""
+_SAMPLE_SIZE, _PREFIX = 16, 4
+_LEAST_OVERLAP = _SAMPLE_SIZE // 4
+"""Two trees count as replicas if their samples have this much in common. Unrelated ranks share a few chunks
+too, such as those of their libraries.
+"""
+
+
+class ChunkSample:
+    """The first bytes of the smallest chunk ids that a tree has claimed. For one thread at a time."""
+
+    def __init__(self) -> None:
+        self._smallest: list[bytes] = []
+
+    def add(self, ids: Sequence[bytes]) -> None:
+        if len(self._smallest) < _SAMPLE_SIZE or (ids and min(ids) < self._smallest[-1]):
+            self._smallest = sorted({*self._smallest, *(one[:_PREFIX] for one in ids)})[:_SAMPLE_SIZE]
+
+    def hex(self) -> str:
+        return b"".join(self._smallest).hex()
+
+
+def choose_groups(trees: int, samples: Sequence[str] = ()) -> list[list[int]]:
+    """Return the numbers of each group's trees. Replicas come together, and the rest is grouped in order.
+
+    :param samples: each tree's `ChunkSample` of the last take, if that had as many trees.
+    """
+    groups: list[list[int]] = []
+    for replicas in _replica_sets(samples if len(samples) == trees else [""] * trees):
+        for at in range(0, len(replicas), GROUP_SIZE):
+            part = replicas[at : at + GROUP_SIZE]
+            if groups and len(groups[-1]) + len(part) <= GROUP_SIZE:
+                groups[-1] += part
+            else:
+                groups.append(part)
+    return [sorted(group) for group in groups]
+
+
+def _replica_sets(samples: Sequence[str]) -> list[list[int]]:
+    """Return the sets of trees that have similar samples, in the order of their first trees.
+
+    Comparing all pairs would be quadratic. Sorting by the values that other trees have too makes replicas
+    neighbours.
+    """
+    step = 2 * _PREFIX
+    values = [{sample[at : at + step] for at in range(0, len(sample), step)} for sample in samples]
+    holders = Counter(value for own in values for value in own)
+    shared = [sorted(value for value in own if holders[value] > 1) for own in values]
+    sets: list[list[int]] = []
+    for tree in sorted(range(len(samples)), key=shared.__getitem__):
+        if sets and len(values[tree] & values[sets[-1][-1]]) >= _LEAST_OVERLAP:
+            sets[-1].append(tree)
+        else:
+            sets.append([tree])
+    return sorted(map(sorted, sets))

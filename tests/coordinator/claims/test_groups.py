@@ -1,0 +1,41 @@
+"""Trees that hold replicas get into one group."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+import pytest
+
+from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, ChunkSample, choose_groups
+
+
+def samples(shard_of_tree: Sequence[int]) -> list[str]:
+    """Of each tree's chunks 85 % are its shard's, 5 % are in all trees, and 10 % in no other."""
+    random = Random(3)  # noqa: S311
+
+    def ids(count: int) -> list[bytes]:
+        return [random.randbytes(32) for _ in range(count)]
+
+    everywhere, shards, found = ids(20), {shard: ids(340) for shard in shard_of_tree}, []
+    for shard in shard_of_tree:
+        sample = ChunkSample()
+        for batch in ids(40), everywhere, shards[shard][:99], shards[shard][99:]:
+            sample.add(batch)
+        found.append(sample.hex())
+    return found
+
+
+@pytest.mark.parametrize("known", [[], ["00"] * 3, [""] * 18, samples(range(18)), ["nonsense"] * 18])
+def test_without_replicas_trees_are_grouped_in_order(known: list[str]) -> None:
+    assert choose_groups(18, known) == [[*range(8)], [*range(8, 16)], [16, 17]]
+
+
+@pytest.mark.parametrize("replicas", [2, 3, 8, 16])
+def test_replicas_that_are_far_apart_meet(replicas: int) -> None:
+    shard_of_tree = [*range(12)] * replicas
+    groups = choose_groups(len(shard_of_tree), samples(shard_of_tree))
+    assert sorted(tree for group in groups for tree in group) == [*range(len(shard_of_tree))]
+    assert max(map(len, groups)) <= GROUP_SIZE
+    copies = sum(len({shard_of_tree[tree] for tree in group}) for group in groups)
+    assert copies == 12 * -(-replicas // GROUP_SIZE)
