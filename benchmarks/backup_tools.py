@@ -20,9 +20,11 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import Passphrase
 from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.writer import TreeWriter
 
 SECRET = "benchmark"  # noqa: S105  # of repositories that live for minutes
@@ -91,7 +93,8 @@ class Ours(Tool):
         """As a take does it: ranks begin apart, and small images share a lane."""
         paths = sorted(files.iterdir(), key=lambda path: path.stat().st_size, reverse=True)
         places = read_offsets([path.stat().st_size for path in paths], tree=0)
-        broker = LocalBroker(repository.load_index())
+        history = TreeHistory("job", 0, self.snapshots[-1] if self.snapshots else None)
+        broker = KnownChunks(repository, history, LocalBroker(ChunkIndex(())))
         with (
             TreeWriter(
                 repository, broker, threads=THREADS, memory=BUFFERS, compression=self._compression

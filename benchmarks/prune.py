@@ -30,12 +30,14 @@ from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import PrunedMeanwhileError
-from cw_snapshot.storage.format.commit import NodeManifest, SnapshotRef
+from cw_snapshot.storage.format.commit import SnapshotRef, node_manifests
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
 from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import commit_safely
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit, tree_of
+from cw_snapshot.storage.write.safe_commit import NodeChecks, commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter
 
 SECONDS, QUICK_SECONDS = 300, 30
@@ -91,17 +93,20 @@ class Job:
 
     def take(self, memory: bytearray, waiting: float) -> None:
         begun = time.monotonic()
-        index = self.repository.load_index()
-        with TreeWriter(self.repository, LocalBroker(index), threads=1, memory=BUFFERS) as writer:
+        checks = NodeChecks()
+        history = TreeHistory(self.name, 0, tree_of(previous_commit(self.repository, self.name), 0))
+        broker = KnownChunks(self.repository, history, LocalBroker(ChunkIndex(())))
+        with TreeWriter(self.repository, broker, threads=1, memory=BUFFERS) as writer:
             writer.add_stream("memory", BytesSource(memory), "memory", self.size)
             made = writer.finish({})
+        checks.packs_exist = writer.packs_exist()
         time.sleep(waiting)
         commit = commit_safely(
             self.repository,
-            index=index,
+            relied_on=checks,
             job=self.name,
             incarnation=0,
-            nodes=[NodeManifest("node", made.digest, made.size)],
+            nodes=node_manifests(["node"], [made], ()),
             indexes=[made.index] if made.index else [],
         )
         self.taken[commit.ref] = Take(time.monotonic() - begun - waiting, blake3(memory).hexdigest())

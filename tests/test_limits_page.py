@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.network.nccl import plugin_control
 from cw_snapshot.snapshot.output.disk_reserve import RESERVE
-from cw_snapshot.storage.format.commit import MAX_IDENTITY_LENGTH
+from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
 
 PROJECT = Path(__file__).parents[1]
 UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -46,6 +46,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "characters of a Slurm variable": [slurm_allocation.LONGEST_VALUE],
         "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],
         "ranks that `run` starts on a node": [in_c("criu_cow_c/tools/ranks.c", "MAX_RANKS")],
+        "size of a snapshot's commit": [MAX_COMMIT_SIZE],
         "containers of a job": [request._MAX_TREES],
         "running jobs of a user on a node": [defaults.user_jobs],
         "requests of a user in a minute": [defaults.user_requests],

@@ -97,8 +97,7 @@ def export_snapshot(
             raise ExportExistsError(path=path)
     summary = summary_of(commit)
     job: JobFields = summary.get("cluster_job") or summary.get("job") or {}
-    index = repository.load_index()
-    readers = {name: open_tree(repository, node.ref, index=index) for name, node in wanted.items()}
+    readers = {name: open_tree(repository, node.ref) for name, node in wanted.items()}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _refuse_if_too_large(folder, readers.values())
     for name, reader in readers.items():

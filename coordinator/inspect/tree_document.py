@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.redaction import Redactor
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.manifest import ZERO, ManifestRef, ManifestStream
+from cw_snapshot.storage.format.manifest import ZERO, ManifestStream
 from cw_snapshot.storage.read.reader import TreeReader
 
 _PAGE = 4096
@@ -23,7 +23,7 @@ def tree_documents(repository: Repository, commit: Commit, redactor: Redactor | 
     """
     names = participant_names([node.node for node in commit.nodes])
     return {
-        name: tree_document(open_tree(repository, ManifestRef(node.digest, node.size, None)), redactor)
+        name: tree_document(open_tree(repository, node.ref), redactor)
         for name, node in zip(names, commit.nodes, strict=True)
     }
 

@@ -61,9 +61,8 @@ def load_views(
     snapshots, so that memory can be compared by these numbers. Only small criu images are fetched, and no
     pages.
     """
-    index = repository.load_index()
     commits = (first, second)
-    readers = [[open_tree(repository, node.ref, index=index) for node in commit.nodes] for commit in commits]
+    readers = [[open_tree(repository, node.ref) for node in commit.nodes] for commit in commits]
     numbers = iter(page_diff.number_chunks([reader.chunks for own in readers for reader in own]))
     views = [
         [

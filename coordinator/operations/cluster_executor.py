@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
 from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
@@ -47,7 +47,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     lease_json,
 )
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
-from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of, summary_of_records
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
@@ -234,6 +234,10 @@ class ClusterExecutor(Executor):
         self.nodes = current_record(self.store.cluster, self.job(request.job), self.cluster).nodes
         return {}
 
+    def origin(self, request: TakeRequest) -> tuple[int, str]:
+        job = self.job(request.job)
+        return job.incarnation, job.restored_from
+
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
         return RunningCheck(self.store.cluster, self.job(request.job), self.cluster)
 
@@ -283,7 +287,7 @@ class ClusterExecutor(Executor):
             "cluster_job": cast(ClusterJobJson, asdict(job)),
             "interfaces": self.interfaces,
             "management": self._addresses(management=True),
-            "records": [facts["record"] for facts in report.node_facts.values()],
+            **summary_of_records([facts["record"] for facts in report.node_facts.values()]),
             "job": None,
         }
 
@@ -388,7 +392,7 @@ class ClusterExecutor(Executor):
         if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         known, managed = summary.get("interfaces", {}), summary.get("management", {})
-        taken = [(m.node, open_tree(repository, m.ref).metadata) for m in commit.nodes]
+        taken = list(zip((m.node for m in commit.nodes), metadata_of_trees(repository, commit), strict=True))
         old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
         job = summary.get("cluster_job") or {}
         former, management = job.get("former_addresses", {}), self._addresses(management=True)

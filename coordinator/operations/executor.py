@@ -239,6 +239,12 @@ class Executor(ABC):
         whose other end they may hold. A lone participant needs none.
         """
 
+    @abstractmethod
+    def origin(self, request: TakeRequest) -> tuple[int, str]:
+        """Return the number of the job's incarnation, and the id of the snapshot that it was restored from;
+        empty if there is none.
+        """
+
     def claims_in_groups(self, job: str) -> bool:
         """Return whether the job's trees answer each other's claims. If not, the coordinator does."""
         return False

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.lead.reports import TakeReport
-from cw_snapshot.coordinator.manifests import open_tree
+from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
@@ -161,6 +161,12 @@ class LocalExecutor(Executor):
     def check_take(self, request: TakeRequest) -> dict[str, int]:
         return {"root": request.pid or self.store.running(request.job).root_pid}
 
+    def origin(self, request: TakeRequest) -> tuple[int, str]:
+        if request.pid:
+            return 0, ""
+        record = self.store.running(request.job)
+        return record.incarnation, record.restored_from
+
     def running_check(self, request: TakeRequest) -> Callable[[], bool]:
         return partial(_still_runs, self.check_take(request)["root"])
 
@@ -235,7 +241,7 @@ class LocalExecutor(Executor):
         placement = None
         if request.into and request.into[0].interfaces:
             (node,) = commit.nodes
-            old = old_tree(node.node, {}, open_tree(repository, node.ref).metadata)
+            old = old_tree(node.node, {}, metadata_of_trees(repository, commit)[0])
             former = (summary_of(commit).get("job") or {}).get("former_addresses", {})
             placement = place_into([old], self.nodes, {}, former, request.into)
         yield RestorePlacement(self.nodes, incarnation, placement)

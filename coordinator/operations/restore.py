@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree, StartChecks
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.errors import JobOutOfSightError
@@ -109,7 +109,7 @@ def _node_requests(
     request: RestoreRequest, commit: Commit, placed: RestorePlacement, executor: Executor, *, plan_only: bool
 ) -> list[NodeRestoreRequest]:
     summary = summary_of(commit)
-    taken = summary.get("records") or [summary.get("job")] * len(commit.nodes)
+    taken = records_of(summary) or [summary.get("job")] * len(commit.nodes)
     records: list[JobRecordJson] = [record or {} for record in taken]
     new = placed.placement
     if request.into:

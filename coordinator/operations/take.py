@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -13,6 +12,7 @@ from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.lead.reports import TakePlan, TakeReport
 from cw_snapshot.coordinator.node.operations.take_errors import (
+    CommitTooLargeError,
     NotEndedError,
     TakeAbortedError,
     restore_obstacles,
@@ -25,8 +25,9 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult
+from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of, summary_of_records
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -34,10 +35,23 @@ from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import Commit, NodeManifest, new_snapshot_id
+from cw_snapshot.storage.documents import canonical
+from cw_snapshot.storage.format.commit import (
+    MAX_COMMIT_SIZE,
+    Commit,
+    new_snapshot_id,
+    node_manifests,
+)
 from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import add_commit_safely, commit_safely
+from cw_snapshot.storage.write.known_chunks import previous_commit, tree_of
+from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, add_commit_safely, commit_safely
+
+_COMMIT_BYTES_PER_TREE = 2 << 10
+"""What a tree adds to a commit besides its record, at most: its objects' digests, the times of its pause, and
+the addresses of a node with a dozen interfaces.
+"""
 
 
 def take(
@@ -100,6 +114,7 @@ def _phase_driver(
     index: ChunkIndex,
     cache_entry: str = "",
     groups: Sequence[Sequence[int]] = (),
+    previous: Sequence[PreviousTree] = (),
 ) -> PhaseDriver:
     """Send the take's requests to the nodes, and return the driver of its phases. Without a repository it is
     a dry run.
@@ -109,6 +124,8 @@ def _phase_driver(
         request.node_request(tree, plan_only=repository is None) for tree in range(len(executor.nodes))
     ]
     node_requests = [replace(one, shelf=cache_entry) for one in node_requests]
+    for tree, told in enumerate(previous):
+        node_requests[tree] = replace(node_requests[tree], previous=told)
     for group in map(executor.group_request, groups):
         for tree in group.trees:
             node_requests[tree] = replace(node_requests[tree], group=group)
@@ -132,19 +149,29 @@ def _take(
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
-    index = repository.load_index()
+    last, checks = _previous_snapshot(request, executor, repository), NodeChecks()
+    groups = _groups(request.job, executor, last)
+    on_nodes = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
+    index = ChunkIndex(()) if on_nodes else repository.load_index()
+    previous = [_previous_tree(last, tree) for tree in range(len(executor.nodes))] if on_nodes else []
     caches = executor.replication(repository)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
-    groups = _groups(request.job, executor, repository)
-    driver = _phase_driver(request, executor, repository, index, cache_entry, groups)
+    driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
     report.local, attempt.conducted = executor.tree_report, driver.result
 
     @cache
     def pending() -> Commit:
         _fill_report(request, executor, driver.result, report)
-        return _build_commit(request, executor, report, caches.before if caches else ())
+        return _build_commit(request, executor, report, caches.before if caches else (), groups)
+
+    @cache
+    def check_commit_size() -> None:
+        first = driver.result.results(take_messages.OPEN) or driver.result.results(take_messages.PREPARED)
+        refuse_large_commit([one.get("record") for one in first.values()])
 
     def before(phase: Phase) -> None:
+        if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause
+            check_commit_size()
         if phase is Phase.UPLOAD:
             assert caches is not None and executor.op is not None
             executor.stage("replicate")
@@ -164,7 +191,10 @@ def _take(
         if executor.in_cluster:
             ignore_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
-        report.snapshot = _commit(repository, index, pending(), keep_id=caches is not None)
+        ends = driver.result.results(take_messages.UPLOAD) or driver.result.results(take_messages.PAGES)
+        checks.packs_exist = all(one.get("packs_exist") for one in ends.values())
+        relied_on = checks if on_nodes else index
+        report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
         ignore_signals()
         report.durable_seconds = round(time.monotonic() - executor.begun, 3)
         return not restore_obstacles(report.findings)
@@ -190,16 +220,35 @@ def _take(
         report.warn("clocks", remark)
 
 
-def _groups(job: str, executor: Executor, repository: Repository) -> list[list[int]]:
+def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Repository) -> Commit | None:
+    """Return the snapshot with which the job has most in common: its latest, or the one that it has since
+    been restored from.
+    """
+    last = previous_commit(repository, request.job)
+    incarnation, restored = executor.origin(request)
+    if last and restored and restored != last.snapshot and last.incarnation != incarnation:
+        return previous_commit(repository, request.job, restored)
+    return last
+
+
+def _previous_tree(last: Commit | None, tree: int) -> PreviousTree:
+    if (ref := tree_of(last, tree)) is None:
+        return {}
+    return {"manifest": ref.digest, "size": ref.size, "locations": ref.locations, "peers": list(ref.peers)}
+
+
+def refuse_large_commit(records: Sequence[JobRecordJson | None]) -> None:
+    """Raise `CommitTooLargeError` if a commit has no room for the trees that have these records."""
+    size = len(canonical(summary_of_records(records))) + _COMMIT_BYTES_PER_TREE * len(records)
+    if size > MAX_COMMIT_SIZE:
+        raise CommitTooLargeError(size=-(-size >> 20), trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
+
+
+def _groups(job: str, executor: Executor, last: Commit | None) -> list[list[int]]:
     """Return the groups of trees that share their claims; none if the coordinator answers all claims."""
     if not executor.claims_in_groups(job):
         return []
-    samples: list[str] = []
-    if len(executor.nodes) > GROUP_SIZE:
-        with suppress(CwError):  # the trees are then grouped in order
-            for last in repository.list_snapshots(job)[-1:]:
-                samples = summary_of(repository.read_commit(last)).get("samples", [])
-    return choose_groups(len(executor.nodes), samples)
+    return choose_groups(len(executor.nodes), summary_of(last).get("samples", []) if last else [])
 
 
 def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
@@ -221,7 +270,11 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
 
 
 def _build_commit(
-    request: TakeRequest, executor: Executor, report: TakeReport, before: tuple[str, ...]
+    request: TakeRequest,
+    executor: Executor,
+    report: TakeReport,
+    before: tuple[str, ...],
+    groups: Sequence[Sequence[int]],
 ) -> Commit:
     incarnation, summary = executor.commit_summary(report)
     stored, now = list(report.node_facts.values()), datetime.now(UTC)
@@ -230,13 +283,16 @@ def _build_commit(
     samples = [one.pop("sample", "") for one in stored]  # not for the report
     if len(samples) > GROUP_SIZE and any(samples):
         summary["samples"] = samples
-    trees = zip(executor.nodes, stored, strict=True)
+    refs = [
+        ManifestRef(one["manifest"], one["size"], one["index"], one.get("locations"), one.get("metadata"))
+        for one in stored
+    ]
     return Commit(
         job=request.job,
         snapshot=new_snapshot_id(now),
         incarnation=incarnation,
         created=now,
-        nodes=tuple(NodeManifest(node, one["manifest"], one["size"]) for node, one in trees),
+        nodes=node_manifests(executor.nodes, refs, groups),
         indexes=tuple(one["index"] for one in stored if one["index"]),
         name=request.name,
         before=before,
@@ -244,12 +300,12 @@ def _build_commit(
     )
 
 
-def _commit(repository: Repository, index: ChunkIndex, pending: Commit, *, keep_id: bool) -> str:
+def _commit(repository: Repository, relied_on: ReliedOn, pending: Commit, *, keep_id: bool) -> str:
     """Write the snapshot's commit, and return the snapshot's id. With `keep_id`, first try to write `pending`
     unchanged, because the agents' caches already hold the snapshot under its id. Otherwise, or if that is not
     possible, the repository chooses the id and which snapshots it follows.
     """
-    if keep_id and add_commit_safely(repository, pending, index=index):
+    if keep_id and add_commit_safely(repository, pending, relied_on=relied_on):
         return pending.snapshot
     fields = {name: getattr(pending, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
-    return commit_safely(repository, index=index, nodes=pending.nodes, **fields).snapshot
+    return commit_safely(repository, relied_on=relied_on, nodes=pending.nodes, **fields).snapshot

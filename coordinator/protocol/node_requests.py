@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.protocol.barrier import (
     GPU_TAKE,
@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.protocol.barrier import (
     Phase,
 )
 from cw_snapshot.coordinator.protocol.messages.restore import RestoreRecord
+from cw_snapshot.coordinator.protocol.messages.take import PreviousTree
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
@@ -72,8 +73,10 @@ class NodeTakeRequest:
     """
     group: GroupRequest | None = None
     """None if the coordinator answers the tree's claims: on one machine, or if an agent is too old."""
-    previous: Mapping[str, Any] | None = None
-    """Where the chunks of the tree's previous snapshot are, as JSON."""
+    previous: PreviousTree | None = None
+    """The tree in the job's previous snapshot, from which the node learns the chunks that it need not store;
+    empty if there is none. None if the coordinator looks them up, because an agent is too old.
+    """
 
     @property
     def phases(self) -> tuple[Phase, ...]:

@@ -14,6 +14,16 @@ CONFIG = "config"
 PACKS = "packs/"
 INDEXES = "index/"
 MANIFESTS = "manifests/"
+LOCATIONS = "locations/"
+"""Name prefix of the objects that each list the packs of one tree, so that its readers need no other
+index.
+"""
+METADATA = "metadata/"
+"""Name prefix of the copies of large manifests' metadata, for readers that need nothing else of them."""
+HINTS = "hints/"
+"""Name prefix of the objects from which a tree's next take learns what the last one stored, even if that one
+did not commit.
+"""
 SNAPSHOTS = "snapshots/"
 KEYS = "keys/"
 SPARE = "spare/"
@@ -54,6 +64,18 @@ def index_name(digest: str) -> str:
 
 def manifest_name(digest: str) -> str:
     return MANIFESTS + digest
+
+
+def locations_name(digest: str) -> str:
+    return LOCATIONS + digest
+
+
+def metadata_name(digest: str) -> str:
+    return METADATA + digest
+
+
+def hints_prefix(job: str, tree: int) -> str:
+    return f"{HINTS}{job}/{tree}/"
 
 
 def commit_name(job: str, snapshot: str) -> str:

@@ -364,7 +364,10 @@ class Repository:
 
     def read_index(self, digest: str) -> list[IndexedPack]:
         """Read and verify one index object, which lists the chunks of some packs."""
-        name = layout.index_name(digest)
+        return self.read_pack_list(layout.index_name(digest))
+
+    def read_pack_list(self, name: str) -> list[IndexedPack]:
+        """Read and verify an object in the format of an index: an index, a tree's locations, or a hint."""
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.cipher)
 
@@ -402,7 +405,7 @@ class Repository:
         """
         loaded = boot_clock()
         damage: list[IntegrityError] = []
-        packs = self._read_indexes(damage.append)
+        packs = self.read_indexes(damage.append)
         for error in damage:
             if on_damage is None and isinstance(error, UnsupportedFormatError):
                 raise error
@@ -424,15 +427,19 @@ class Repository:
         complete = sizes.keys() <= packs.keys()
         return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
 
-    def _read_indexes(self, on_damage: OnDamage) -> dict[str, IndexedPack]:
+    def read_indexes(
+        self, on_damage: OnDamage, select: Callable[[list[IndexedPack]], list[IndexedPack]] = list
+    ) -> dict[str, IndexedPack]:
         """Read all index objects, and return each pack that they describe, with its list of chunks, by
         digest. Prunes and takes may replace index objects meanwhile, so the listing is repeated until none
         was missed.
+
+        :param select: given the packs of one object, returns those to keep. Called by several threads.
         """
 
         def read(digest: str) -> list[IndexedPack] | IntegrityError:
             try:
-                return self.read_index(digest)
+                return select(self.read_index(digest))
             except IntegrityError as error:
                 return error
 

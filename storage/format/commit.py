@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -58,13 +58,32 @@ class NodeManifest:
     """The manifest object's digest, 64 hexadecimal digits."""
     size: int
     """The size of the manifest object in bytes."""
+    locations: str | None = None
+    """See `ManifestRef`, also for the next two fields."""
+    metadata: str | None = None
+    peers: tuple[str, ...] = ()
 
     @property
     def ref(self) -> ManifestRef:
-        """The digest and size of this node's manifest, as the `ManifestRef` that a `TreeReader` needs to load
-        it.
-        """
-        return ManifestRef(self.digest, self.size)
+        """What a `TreeReader` needs to load this node's manifest and to find its chunks."""
+        return ManifestRef(self.digest, self.size, None, self.locations, self.metadata, self.peers)
+
+
+def node_manifests(
+    nodes: Sequence[str], refs: Sequence[ManifestRef], groups: Iterable[Sequence[int]]
+) -> tuple[NodeManifest, ...]:
+    """Return a commit's entries for the trees that were stored as `refs` on `nodes`.
+
+    :param groups: the numbers of the trees that shared a `ChunkBroker`, and so store chunks for each other.
+    """
+    peers: dict[int, tuple[str, ...]] = {}
+    for group in groups:
+        if len(group) > 1:
+            peers |= dict.fromkeys(group, tuple(filter(None, (refs[tree].locations for tree in group))))
+    return tuple(
+        NodeManifest(node, ref.digest, ref.size, ref.locations, ref.metadata, peers.get(tree, ()))
+        for tree, (node, ref) in enumerate(zip(nodes, refs, strict=True))
+    )
 
 
 @dataclass(frozen=True)
@@ -138,6 +157,8 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         check_identity("snapshot name", commit.name)
     for entry in commit.nodes:
         check_identity("node name", entry.node, MAX_NODE_LENGTH)
+    distinct = dict.fromkeys(entry.peers for entry in commit.nodes if entry.peers)
+    groups = {peers: number for number, peers in enumerate(distinct)}
     document: dict[str, Any] = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
@@ -146,9 +167,8 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         "incarnation": commit.incarnation,
         "created": commit.created.astimezone(UTC).strftime(_CREATED),
         "name": commit.name,
-        "nodes": [
-            {"node": entry.node, "manifest": entry.digest, "size": entry.size} for entry in commit.nodes
-        ],
+        "nodes": [_encode_node(entry, groups.get(entry.peers)) for entry in commit.nodes],
+        **({"groups": list(groups)} if groups else {}),
         "indexes": list(commit.indexes),
         "before": list(commit.before),
         "summary": dict(commit.summary),
@@ -157,6 +177,12 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
     if len(data) > MAX_COMMIT_SIZE:
         raise ValueError(f"the commit would have {len(data)} bytes; {MAX_COMMIT_SIZE} are allowed")
     return data
+
+
+def _encode_node(entry: NodeManifest, group: int | None) -> dict[str, Any]:
+    optional = {"locations": entry.locations, "metadata": entry.metadata, "group": group}
+    present = {key: value for key, value in optional.items() if value is not None}
+    return {"node": entry.node, "manifest": entry.digest, "size": entry.size, **present}
 
 
 def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Commit:
@@ -190,12 +216,13 @@ def _parse_commit(fields: JsonFields) -> Commit:
     label = fields.optional_text("name")
     if label is not None:
         check_identity("snapshot name", label)
+    groups = [_parse_group(row) for row in fields.optional_sequence("groups")]
     return Commit(
         job=fields.text("job"),
         snapshot=fields.text("snapshot"),
         incarnation=fields.number("incarnation"),
         created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=UTC),
-        nodes=tuple(_parse_node(JsonFields(row, "a node")) for row in fields.sequence("nodes")),
+        nodes=tuple(_parse_node(JsonFields(row, "a node"), groups) for row in fields.sequence("nodes")),
         indexes=tuple(_digest(row) for row in fields.sequence("indexes")),
         name=label,
         before=tuple(_snapshot_id(row) for row in fields.optional_sequence("before")),
@@ -203,10 +230,27 @@ def _parse_commit(fields: JsonFields) -> Commit:
     )
 
 
-def _parse_node(fields: JsonFields) -> NodeManifest:
+def _parse_group(row: Any) -> tuple[str, ...]:
+    if not isinstance(row, list):
+        raise ValueError("a group is not a list")
+    return tuple(map(_digest, row))
+
+
+def _parse_node(fields: JsonFields, groups: Sequence[tuple[str, ...]]) -> NodeManifest:
     node = fields.text("node")
     check_identity("node name", node, MAX_NODE_LENGTH)
-    return NodeManifest(node=node, digest=_digest(fields.text("manifest")), size=fields.number("size"))
+    locations, metadata = fields.optional_text("locations"), fields.optional_text("metadata")
+    group = fields.optional_number("group")
+    if group is not None and group >= len(groups):
+        raise ValueError("a node is in a group that is not listed")
+    return NodeManifest(
+        node=node,
+        digest=_digest(fields.text("manifest")),
+        size=fields.number("size"),
+        locations=None if locations is None else _digest(locations),
+        metadata=None if metadata is None else _digest(metadata),
+        peers=() if group is None else groups[group],
+    )
 
 
 def _snapshot_id(value: Any) -> str:

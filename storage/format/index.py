@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import secrets
 import struct
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -181,6 +181,7 @@ class ChunkIndex:
         loaded: float = -math.inf,
         *,
         complete: bool = False,
+        wider: Callable[[], ChunkIndex] | None = None,
     ) -> None:
         """Build the table of where each chunk is stored, from `packs` and their lists of chunks.
 
@@ -189,6 +190,8 @@ class ChunkIndex:
         :param loaded: when reading the stored index began, in seconds since boot; by default, long ago. The
             older that is, the more a take must check again before it commits.
         :param complete: the repository has no other packs, so a chunk that is missing here does not exist.
+        :param wider: if `packs` are only those of one tree, a function that returns the whole repository's
+            index, in which a damaged chunk may have another copy.
         :raises IndexDamagedError: the chunk ids collide too often to be real hashes.
         """
         # Live packs come first, and the sort is stable: of several copies of a chunk the most
@@ -200,6 +203,7 @@ class ChunkIndex:
         self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
         self.loaded = loaded
         self.complete = complete
+        self.wider = wider
         self._first_lost = sum(digest not in lost for digest in self.packs)
         self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 
@@ -252,6 +256,8 @@ class ChunkIndex:
         packs that are marked for deletion, then in missing packs.
         """
         (first,) = self.find(chunk)
+        if first < 0:
+            return np.zeros(0, dtype=np.int64)
         last = first + 1
         while last < len(self) and self._head[last] == self._head[first]:
             last += 1

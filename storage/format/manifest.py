@@ -20,6 +20,7 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
+from cw_snapshot.storage.backends.layout import is_digest, locations_name, metadata_name
 from cw_snapshot.storage.documents import JsonFields, canonical, parse_object
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, ManifestDamagedError, UnsupportedFormatError
@@ -97,12 +98,16 @@ class Manifest:
     """The ids of all chunks that the tree uses, each once. The rest of the manifest refers to them by
     position.
     """
+    locations: str | None = None
+    """The digest of the object that lists the packs which the tree stored or reused. None if there are no
+    such packs, or an older cw-snapshot wrote the manifest.
+    """
 
 
 @dataclass(frozen=True)
 class ManifestRef:
-    """What is needed to load one tree's manifest from the store: its digest and size. It also names the index
-    object that was written with the manifest.
+    """What is needed to load one tree's manifest from the store: its digest and size. It also names the
+    objects that were written with the manifest.
     """
 
     digest: str
@@ -113,6 +118,20 @@ class ManifestRef:
     """The digest of the index object that lists the packs written with this manifest; None if all chunks were
     already stored.
     """
+    locations: str | None = None
+    """See `Manifest.locations`."""
+    metadata: str | None = None
+    """The digest of the object that repeats the manifest's metadata; None for a small manifest."""
+    peers: tuple[str, ...] = ()
+    """The digests of the locations of all trees in this tree's group, one of which lists each chunk that
+    another tree stored for it. Only a commit knows them.
+    """
+
+    @property
+    def shortcuts(self) -> list[str]:
+        """The names of the tree's locations and metadata objects. A reader that lacks them is only slower."""
+        names = [locations_name(self.locations)] if self.locations else []
+        return [*names, metadata_name(self.metadata)] if self.metadata else names
 
 
 def check_stream_name(name: str) -> None:
@@ -160,6 +179,7 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
             "repository": cipher.repository_id,
             "metadata": dict(manifest.metadata),
             "streams": table,
+            **({"locations": manifest.locations} if manifest.locations else {}),
         }
     )
     header += b" " * (-len(header) % 8)  # so that the tables after it are aligned
@@ -206,7 +226,10 @@ def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifes
             raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
         _check_extents(extents, len(chunks))
         streams = _parse_streams(fields.sequence("streams"), extents)
-        return Manifest(metadata=fields.mapping("metadata"), streams=streams, chunks=chunks)
+        locations = fields.optional_text("locations")
+        if locations is not None and not is_digest(locations):
+            raise ValueError("it names invalid locations")
+        return Manifest(fields.mapping("metadata"), streams, chunks, locations)
     except ValueError as error:
         raise ManifestDamagedError(name=name, what=str(error)) from error
 

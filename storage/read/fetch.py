@@ -130,15 +130,22 @@ class ChunkFetcher:
         another pack or in a replica of its pack. Write it to the buffer `place`, and return whether there was
         one.
         """
+        wider = self._index.wider
+        if self._read_copy_in(self._index, row, place):
+            return True
+        return wider is not None and self._read_copy_in(wider(), row, place)
+
+    def _read_copy_in(self, index: ChunkIndex, row: int, place: memoryview) -> bool:
         chunk = self._table.ids[row : row + 1]
-        for at in self._index.copies(chunk):
-            table = chunk_table(chunk, np.zeros(1, np.int64), at[None], self._index)
+        damaged = self._index.packs[self._table.pack[row]], self._table.offset[row]
+        for at in index.copies(chunk):
+            table = chunk_table(chunk, np.zeros(1, np.int64), at[None], index)
             if table.raw[0] != len(place):  # one of the two indexes lies
                 continue
-            same = (table.pack[0], table.offset[0]) == (self._table.pack[row], self._table.offset[row])
-            name = pack_name(self._index.packs[table.pack[0]])
-            for backend in self._backend.replicas(name) if same else [self._backend]:
-                other = ChunkFetcher(backend, self._index, table, self._key, self._cipher, others=False)
+            digest = index.packs[table.pack[0]]
+            same = (digest, table.offset[0]) == damaged
+            for backend in self._backend.replicas(pack_name(digest)) if same else [self._backend]:
+                other = ChunkFetcher(backend, index, table, self._key, self._cipher, others=False)
                 with suppress(IntegrityError):
                     for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
                         place[:] = data

@@ -7,15 +7,20 @@ against its id before it is delivered.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import ChunkSearch
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     ChunkMissingError,
+    IntegrityError,
     ManifestDamagedError,
     StreamMissingError,
 )
@@ -77,20 +82,35 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
     return decode_manifest(data, name, repository.cipher)
 
 
+def load_metadata(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]:
+    """Return the metadata of a tree, if possible without reading its manifest, whose size grows with the
+    tree's memory. Raises what `load_manifest` does.
+    """
+    if ref.metadata is not None:
+        name = layout.metadata_name(ref.metadata)
+        with suppress(IntegrityError):
+            data = layout.read_verified(
+                repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
+            )
+            return decode_manifest(data, name, repository.cipher).metadata
+    return load_manifest(repository, ref).metadata
+
+
 class TreeReader:
     """Reads the stored files and process memories (streams) of one tree from a snapshot."""
 
     def __init__(self, repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> None:
         """Load and check the manifest.
 
-        :param index: where chunks are; if None it is loaded when it is first needed. Readers of
-            one restore should share one.
+        :param index: where chunks are; if None, the tree's packs are looked for when they are first needed.
         """
         self._repository = repository
+        self._ref = ref
         self._name = layout.manifest_name(ref.digest)
         self._manifest = load_manifest(repository, ref)
         self._index = index
-        self._index_lock = threading.Lock()
+        self._whole: ChunkIndex | None = None
+        self._index_lock = threading.RLock()
 
     @property
     def metadata(self) -> Mapping[str, Any]:
@@ -138,7 +158,7 @@ class TreeReader:
         self.locate()
 
     def locate(self) -> tuple[ChunkIndex, ChunkTable]:
-        """Return the repository's chunk index, and a table of where each of the tree's chunks is stored, for
+        """Return an index with the tree's packs, and a table of where each of its chunks is stored, for
         callers that read them in their own order.
 
         :raises IntegrityError: the first thing that is missing.
@@ -239,8 +259,30 @@ class TreeReader:
     def _load_index(self) -> ChunkIndex:
         with self._index_lock:
             if self._index is None:
-                self._index = self._repository.load_index()
+                self._index = self._find_packs()
             return self._index
+
+    def _find_packs(self) -> ChunkIndex:
+        """Return an index of the tree's packs. Packs that a prune may delete within the hour are used only if
+        there is no other copy. If chunks are missing, return the whole index, which knows why.
+        """
+        repository = self._repository
+        # By this machine's clock, because to read the store's a reader would have to write.
+        soon = time.time() + trash.SHORTEST_GRACE.total_seconds()
+        entries = trash.read_trash(repository.backend, repository.cipher)
+        ending = trash.marked_among((entry for entry in entries if entry.deletable_at < soon), ())
+        search = ChunkSearch(repository, self._manifest, ending)
+        search.in_locations(self._ref)
+        search.in_index()
+        if len(search.missing):
+            return self._whole_index()
+        return ChunkIndex(search.packs.values(), wider=self._whole_index)
+
+    def _whole_index(self) -> ChunkIndex:
+        with self._index_lock:
+            if self._whole is None:
+                self._whole = self._repository.load_index()
+            return self._whole
 
     def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
         """Return where each chunk of these files and process memories is stored, or raise an error that names

@@ -5,6 +5,9 @@ From time to time the take writes an *interim* index object, which lists the chu
 far. Takes and restores treat it like any other index object, so nobody has to know whether its writer is
 alive. A prune leaves its packs alone for as long as it allows a take to last (`--free-after`). A take that
 finishes replaces its interim index objects with a single one.
+
+The next take does not read the index, so each interim object is also stored as a *hint*, under a name that
+holds the job and the tree. At the end a copy of the tree's locations replaces all its hints.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
+from cw_snapshot.storage.pages import Bytes
 
 _GROWTH = 4
 """How seldom a running take adds its new packs to the chunk index: it waits until their size reaches the size
@@ -34,10 +38,13 @@ class IndexWriter:
     Thread-safe.
     """
 
-    def __init__(self, backend: Backend, cipher: RepositoryCipher, *, least: int) -> None:
-        """:param least: the fewest bytes of new packs for which an index object is written before the take
-        ends.
+    def __init__(self, backend: Backend, cipher: RepositoryCipher, *, least: int, hints: str = "") -> None:
+        """Prepare to write, without asking the store anything.
+
+        :param least: the fewest bytes of new packs for which an index object is written before the take ends.
+        :param hints: the prefix of the names of the tree's hints; empty to write none.
         """
+        self._hints = hints
         self._backend = backend
         self._cipher = cipher
         self._least = least
@@ -45,6 +52,7 @@ class IndexWriter:
         self._pending: list[IndexedPack] = []
         self._pending_bytes = self._indexed_bytes = 0
         self._interim: list[str] = []
+        """The digests of the interim index objects."""
 
     def add_pack(self, pack: IndexedPack) -> None:
         """Note a pack that is now in the store. Once enough have gathered, write a provisional index object
@@ -58,7 +66,7 @@ class IndexWriter:
             packs, self._pending = self._pending, []
             self._indexed_bytes += self._pending_bytes
             self._pending_bytes = 0
-        self._interim.append(self._write(packs))
+        self._interim.append(self._put(encode_index(packs, self._cipher), layout.INDEXES, self._hints))
 
     def finish(self, packs: Sequence[IndexedPack]) -> str | None:
         """Write one index object for all the tree's new packs, and delete the provisional ones written during
@@ -66,15 +74,34 @@ class IndexWriter:
         """
         if not packs:
             return None
-        digest = self._write(packs)
-        # Only now: other snapshots may rely on these packs already. A prune merges what can't be deleted.
-        impatient = self._backend.with_cancellation(lambda: True)
-        with suppress(StoreError), ThreadPoolExecutor(REQUEST_THREADS) as pool:
-            list(pool.map(impatient.delete, map(layout.index_name, self._interim)))
+        digest = self._put(encode_index(packs, self._cipher), layout.INDEXES)
+        # Only now: other snapshots may rely on these packs already.
+        self._try_to_delete([layout.index_name(interim) for interim in self._interim])
         return digest
 
-    def _write(self, packs: Sequence[IndexedPack]) -> str:
-        data = encode_index(packs, self._cipher)
-        digest = layout.content_digest(data)
-        self._backend.put(layout.index_name(digest), data)
+    def write_locations(self, packs: Sequence[IndexedPack], old_hints: Sequence[str] = ()) -> str | None:
+        """Write the tree's locations, and replace its hints with a copy of them. Return their digest, or None
+        if there are no packs. Call it after `finish`.
+
+        :param packs: all that the tree stored or reused.
+        :param old_hints: the names of the hints of earlier takes.
+        """
+        digest = None
+        if packs:
+            digest = self._put(encode_index(packs, self._cipher, unique=True), layout.LOCATIONS, self._hints)
+        if self._hints:
+            self._try_to_delete([*old_hints, *(self._hints + interim for interim in self._interim)])
         return digest
+
+    def _put(self, data: Bytes, *prefixes: str) -> str:
+        """Store `data` below each prefix that is not empty, in order, and return its digest."""
+        digest = layout.content_digest(data)
+        for prefix in filter(None, prefixes):
+            self._backend.put(prefix + digest, data)
+        return digest
+
+    def _try_to_delete(self, names: Sequence[str]) -> None:
+        """Delete objects without retrying. A prune clears up what is left."""
+        impatient = self._backend.with_cancellation(lambda: True)
+        with suppress(StoreError), ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            list(pool.map(impatient.delete, names))

@@ -1,10 +1,10 @@
 """Committing a snapshot safely while prunes may be deleting chunks that it reuses.
 
-A take reads the chunk index once, at its start, and does not store the chunks that it finds there. A prune
-may meanwhile mark their packs for deletion, but then waits at least an hour (`trash.SHORTEST_GRACE`) before
-it deletes them. So a take that commits well within that hour only checks that all packs still exist, in case
-a clock was set forward or a prune ran with `--alone`, which does not wait. A slower take loads the index
-again and checks every chunk.
+A take learns at its start which chunks the repository has, and does not store those. A prune may meanwhile
+mark their packs for deletion, but then waits at least an hour (`trash.SHORTEST_GRACE`) before it deletes
+them. So a take that commits well within that hour only checks that its packs and manifests still exist, in
+case a clock was set forward or a prune ran with `--alone`, which does not wait. The nodes check the packs,
+and the coordinator the manifests. After a slower take the coordinator looks for every chunk, tree by tree.
 
 The time is measured by a clock that counts while the machine is suspended, so a suspend can't hide a delay
 (https://github.com/kopia/kopia/issues/1949).
@@ -14,12 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import ChunkSearch, object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
@@ -27,13 +30,30 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.read.reader import load_manifest
 
 
+@dataclass
+class NodeChecks:
+    """What the coordinator knows of a take in which each node deduplicates by itself (`KnownChunks`). Create
+    it before any node begins.
+    """
+
+    loaded: float = field(default_factory=lambda: trash.boot_clock())  # tests replace it
+    """A time before any node read the marks for deletion, in seconds since boot."""
+    packs_exist: bool = False
+    """Whether every node has found all its packs at its end (`TreeWriter.packs_exist`)."""
+
+
+ReliedOn = NodeChecks | ChunkIndex
+"""How a take learned which chunks it need not store: on the nodes, or from the repository's whole index, as
+with agents of older releases.
+"""
+
+
 def commit_safely(
-    repository: Repository, *, index: ChunkIndex, nodes: Sequence[NodeManifest], **fields: Any
+    repository: Repository, *, relied_on: ReliedOn, nodes: Sequence[NodeManifest], **fields: Any
 ) -> Commit:
     """Commit a snapshot (:meth:`Repository.commit`) after checking that no prune has removed what its
     manifests need.
 
-    :param index: the chunk index from which the take learned which chunks it need not store.
     :param fields: the other arguments of `Repository.commit`.
     :raises PrunedMeanwhileError: something that the snapshot needs is gone, or will be. There is no commit.
     """
@@ -43,11 +63,11 @@ def commit_safely(
         made.append(repository.commit(nodes=nodes, **fields))
         return made[0].ref
 
-    _create_safely(repository, index, nodes, fields.get("indexes", ()), create)
+    _create_safely(repository, relied_on, nodes, fields.get("indexes", ()), create)
     return made[0]
 
 
-def add_commit_safely(repository: Repository, commit: Commit, *, index: ChunkIndex) -> bool:
+def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: ReliedOn) -> bool:
     """Commit a snapshot that already has an id (:meth:`Repository.add_commit`), after checking that no prune
     has removed what its manifests need.
     """
@@ -58,13 +78,13 @@ def add_commit_safely(repository: Repository, commit: Commit, *, index: ChunkInd
         made = repository.add_commit(commit)
         return commit.ref if made else None
 
-    _create_safely(repository, index, commit.nodes, commit.indexes, create)
+    _create_safely(repository, relied_on, commit.nodes, commit.indexes, create)
     return made
 
 
 def _create_safely(
     repository: Repository,
-    index: ChunkIndex,
+    relied_on: ReliedOn,
     nodes: Sequence[NodeManifest],
     indexes: Sequence[str],
     create: Callable[[], SnapshotRef | None],
@@ -73,9 +93,9 @@ def _create_safely(
     snapshot if it made one. If that took so long that a prune may have deleted data, check again, and delete
     the commit if the check fails.
     """
-    loaded = index.loaded
+    loaded = relied_on.loaded
     late = trash.boot_clock() - loaded > trash.trusted_seconds()
-    if late or not _packs_exist(repository, index, indexes):
+    if late or not _seems_intact(repository, relied_on, nodes, indexes):
         loaded = _recheck(repository, nodes)
     ref = create()
     # Everything may have been paused at exactly that moment.
@@ -86,6 +106,21 @@ def _create_safely(
             error.evidence.append(f"{ref.job}/{ref.snapshot} was committed and is deleted again")
             repository.backend.delete(ref.name)
             raise
+
+
+def _seems_intact(
+    repository: Repository, relied_on: ReliedOn, nodes: Sequence[NodeManifest], indexes: Sequence[str]
+) -> bool:
+    """Return whether there is no sign that something has been deleted before its time."""
+    if isinstance(relied_on, ChunkIndex):
+        return _packs_exist(repository, relied_on, indexes)
+    if not relied_on.packs_exist:
+        return False
+    # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
+    digests = {node.digest for node in nodes}
+    if any(entry.manifests & digests for entry in trash.read_trash(repository.backend, repository.cipher)):
+        return False
+    return None not in object_sizes(repository.backend, [layout.manifest_name(digest) for digest in digests])
 
 
 def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
@@ -116,7 +151,8 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     soon = now + trash.SHORTEST_GRACE.total_seconds()
     entries = trash.read_trash(repository.backend, repository.cipher)
     ending = [entry for entry in entries if entry.damage or entry.deletable_at < soon]
-    index = repository.load_index(trash=ending)
+    unreadable = any(entry.damage for entry in ending)
+    avoid = repository.list_packs().keys() if unreadable else trash.marked_among(ending, ())
     for node in nodes:
         if any(node.digest in entry.manifests for entry in ending):
             raise PrunedMeanwhileError(what=f"a prune has given up the manifest of {node.node}")
@@ -124,7 +160,9 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
             manifest = load_manifest(repository, node.ref)
         except IntegrityError as error:
             raise PrunedMeanwhileError(what=error.message.rstrip(".")) from error
-        gone = int((~index.contains(manifest.chunks)).sum())
-        if gone:
+        search = ChunkSearch(repository, manifest, avoid)
+        search.in_locations(node.ref)
+        search.in_index()
+        if gone := len(search.missing):
             raise PrunedMeanwhileError(what=f"a prune has given up {gone} chunks that {node.node} relied on")
     return begun

@@ -1,7 +1,8 @@
-"""Storing a tree's files and process memories (streams) as packs, an index object and a manifest.
+"""Storing a tree's files and process memories (streams) as packs, an index object, locations and a
+manifest.
 
 `stream_writer.py` makes the packs. While they are stored, a provisional index of them is written now and
-then. The index and the manifest follow at the end.
+then. The index, the tree's locations and the manifest follow at the end.
 
 The data becomes a snapshot only when a commit names the manifest. A failure leaves unreferenced data, and the
 next take reuses the indexed part.
@@ -16,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog.locations import object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.chunk_ids import unique_ids
 from cw_snapshot.storage.format.compression import Compression
@@ -32,8 +34,14 @@ from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
 from cw_snapshot.storage.pipeline import PipelineMonitor
 from cw_snapshot.storage.write.batches import StoredStream, join_parts
 from cw_snapshot.storage.write.index_writer import IndexWriter
+from cw_snapshot.storage.write.known_chunks import KnownChunks
 from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import StreamWriter, WriterSizes
+
+LARGE_MANIFEST = 4096
+"""The number of chunks from which a manifest's metadata is also stored as an object of its own. A smaller
+manifest costs about as much to read as any one request.
+"""
 
 
 class TreeWriter:
@@ -59,6 +67,8 @@ class TreeWriter:
     ) -> None:
         """Check that the store is writable, and start the threads that compress and upload.
 
+        :param broker: unless it is a `KnownChunks`, the tree's locations lack the packs that it reuses, and
+            its readers must search the index.
         :param threads: threads that hash and compress.
         :param memory: bytes for buffers; the manifest's tables (48 bytes per chunk) come on top.
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
@@ -72,7 +82,13 @@ class TreeWriter:
         self._backend.check_writable()
         self._repository = repository
         sizes = sizes or WriterSizes()
-        self._indexes = IndexWriter(self._backend, repository.cipher, least=2 * sizes.pack_target)
+        self._known = broker if isinstance(broker, KnownChunks) else None
+        hints = self._known.hints_prefix if self._known else ""
+        self._indexes = IndexWriter(
+            self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints
+        )
+        self._needed: dict[str, int] = {}
+        """The size of each pack in the tree's locations, by name."""
         self._other_packs: list[IndexedPack] = []
         self._other_streams: list[StoredStream] = []
         self._streams = StreamWriter(
@@ -121,19 +137,26 @@ class TreeWriter:
         self._other_streams.append(stream)
 
     def finish(self, metadata: Mapping[str, Any]) -> ManifestRef:
-        """Wait until all packs are durable, then write the index and the manifest. Call it after every
-        `add_stream` has returned.
+        """Wait until all packs are durable, then write the index, the locations and the manifest. Call it
+        after every `add_stream` has returned.
 
         :param metadata: a JSON object, kept in the manifest.
         """
         try:
             stored = self._streams.finish()
             with self._monitor.reporting():
-                index = self._indexes.finish([*stored.packs, *self._other_packs])
+                packs = [*stored.packs, *self._other_packs]
+                index = self._indexes.finish(packs)
                 streams = join_parts([*stored.streams, *self._other_streams])
-                return self._write_manifest(streams, metadata, index)
+                return self._write_manifest(streams, metadata, packs, index)
         finally:
             self.close()
+
+    def packs_exist(self) -> bool:
+        """Return whether the store has every pack that the tree stored or reused. Call it after `finish`, as
+        late as possible before the commit (`safe_commit.NodeChecks`).
+        """
+        return object_sizes(self._backend, list(self._needed)) == list(self._needed.values())
 
     def close(self) -> None:
         """Abort unless finished, and wait for the threads to exit. Idempotent."""
@@ -148,7 +171,11 @@ class TreeWriter:
         self.close()
 
     def _write_manifest(
-        self, stored: Sequence[StoredStream], metadata: Mapping[str, Any], index: str | None
+        self,
+        stored: Sequence[StoredStream],
+        metadata: Mapping[str, Any],
+        packs: Sequence[IndexedPack],
+        index: str | None,
     ) -> ManifestRef:
         ids = [stream.ids for stream in stored]
         chunks, numbers = unique_ids(np.concatenate(ids) if ids else np.zeros((0, 4), np.uint64))
@@ -158,8 +185,18 @@ class TreeWriter:
             extents["chunk"][extents["chunk"] != ZERO] = numbers[at : at + len(stream.ids)]
             streams[stream.name] = ManifestStream(stream.name, stream.size, join_zero_extents(extents))
             at += len(stream.ids)
-        manifest = Manifest(metadata=metadata, streams=streams, chunks=chunks)
+        packs = [*packs, *(self._known.packs_with(chunks) if self._known else ())]
+        self._needed = {layout.pack_name(pack.digest): pack.size for pack in packs}
+        locations = self._indexes.write_locations(packs, self._known.old_hints if self._known else ())
+        short = None
+        if len(chunks) >= LARGE_MANIFEST:
+            short, _ = self._put(layout.metadata_name, Manifest(metadata, {}, chunks[:0]))
+        digest, size = self._put(layout.manifest_name, Manifest(metadata, streams, chunks, locations))
+        return ManifestRef(digest, size, index, locations, short)
+
+    def _put(self, name_of: Callable[[str], str], manifest: Manifest) -> tuple[str, int]:
+        """Store `manifest`, and return its digest and size."""
         data = encode_manifest(manifest, self._repository.cipher)
         digest = layout.content_digest(data)
-        self._backend.put(layout.manifest_name(digest), data)
-        return ManifestRef(digest=digest, size=len(data), index=index)
+        self._backend.put(name_of(digest), data)
+        return digest, len(data)

@@ -79,6 +79,27 @@ def test_an_upgrade_beneath_a_local_job(installation: Installation, installed: C
     assert_counts_on(installed.engine, 1)
 
 
+def test_the_release_and_today_share_a_repository(installed: Command, engine: Engine) -> None:
+    """Each deduplicates against, restores, verifies and prunes what the other wrote."""
+    today = Command(TODAY, engine)
+    installed("run", "--job-id", "job", "--", *COUNTER)
+    assert_counts_on(engine, 1)
+    first = installed("take", "job")["snapshot"]
+    second = today("take --stop", "job")
+    assert second["pages"]["known_bytes"] and any((engine.repository / "locations").iterdir())
+    installed("verify", second["snapshot"])
+    packs = set(engine.repository.glob("packs/*/*"))
+    today("rm", first)
+    installed("repo prune --alone --grace 0 --max-unused 0")
+    assert packs - set(engine.repository.glob("packs/*/*")), "chunks have moved"
+    for restorer in (installed, today):
+        restorer("restore", second["snapshot"], "--files", "keep")
+        third = today("take --stop", "job")
+        assert third["pages"]["known_bytes"]
+    today("repo prune --alone --free-after 0")
+    installed("repo verify")
+
+
 def test_jobs_that_the_release_starts_beside_todays_index(installed: Command, engine: Engine) -> None:
     today = Command(TODAY, engine)
 

@@ -101,6 +101,9 @@ def test_two_objects_exchanged(kind: str, data: st.DataObject) -> None:
     backend.objects = dict(objects)
     one, other = data.draw(st.permutations(sorted(objects)))[:2]
     backend.objects |= {one: objects[other], other: objects[one]}
+    if {one.partition("/")[0], other.partition("/")[0]} == {"index", "locations"}:
+        assert restored(backend, snapshot, kind), "the packs list their own chunks"
+        return
     with pytest.raises((IntegrityError, WrongKeyError)) as error:
         restored(backend, snapshot, kind)
     assert error.value.exit_code == ExitCode.INTEGRITY

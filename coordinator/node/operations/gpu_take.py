@@ -29,7 +29,7 @@ class GpuTakeParticipant(TakeParticipant):
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {
             **super()._handlers(),
-            Phase.PLAN: self._prepare,
+            **take_messages.PREPARED.run_by(self._prepare),
             Phase.LOCK: self._lock,
             Phase.HOLD: self._hold,
             **take_messages.RELEASE.run_by(self._release),
@@ -41,9 +41,10 @@ class GpuTakeParticipant(TakeParticipant):
         assert isinstance(node, GpuTreeTake)
         return node
 
-    def _prepare(self) -> None:
+    def _prepare(self) -> take_messages.PreparedResult:
         self._preflight_result = self._preflight()
         self._with_gpus.prepare()
+        return {"record": self._preflight_result["record"]}
 
     def _lock(self) -> None:
         self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()

@@ -60,6 +60,10 @@ from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tcp.in_transit import DumpedConnections, InTransitEnd
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.writer import TreeWriter
 
 
@@ -113,7 +117,7 @@ class TakeParticipant(Participant):
             **take_messages.SHADOW.run_by(self._shadow),
             **take_messages.GO.run_by(self._go),
             **take_messages.PAGES.run_by(self._pages),
-            Phase.UPLOAD: self._drain_cache,
+            **take_messages.UPLOAD.run_by(self._drain_cache),
         }
 
     @property
@@ -196,10 +200,11 @@ class TakeParticipant(Participant):
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""
         recover_dead_operations(self._root)
         context = self._context
+        repository = context.repository()
         # First: its threads have settled by the time of the pause.
         self._writer = tree_writer(
-            context.repository(),
-            context.broker,
+            repository,
+            self._broker(repository),
             self._settings,
             lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
             owner_of(self._record) if self._record else ROOT,
@@ -238,6 +243,21 @@ class TakeParticipant(Participant):
                 **result,
             }
         return result
+
+    def _broker(self, repository: Repository) -> ChunkBroker:
+        """Return the broker of the tree's writer: the operation's, behind what earlier takes have stored."""
+        request, told = self._request, self._request.previous
+        if told is None:
+            return self._context.broker
+        previous = None
+        if told:
+            previous = ManifestRef(
+                told["manifest"], told["size"], locations=told["locations"], peers=tuple(told["peers"])
+            )
+        history = TreeHistory(
+            request.job, request.tree, previous, request.group.trees if request.group else ()
+        )
+        return KnownChunks(repository, history, self._context.broker)
 
     def _why_longer(self) -> list[str]:
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
@@ -319,6 +339,8 @@ class TakeParticipant(Participant):
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
+            "locations": manifest.locations,
+            "metadata": manifest.metadata,
             "findings": [finding.to_json() for finding in node.notes[reported:]],
             "stats": cast(WriteStatsJson, asdict(report.stats)),
             "extra_memory_bytes": report.extra_memory_bytes,
@@ -326,11 +348,14 @@ class TakeParticipant(Participant):
         }
         if group:
             result["sample"] = group.sample.hex()
+        if self._context.behind is None:
+            result["packs_exist"] = writer.packs_exist()
         return {"uncached": troubles[0], **result} if troubles else result
 
-    def _drain_cache(self) -> None:
-        assert self._context.behind is not None
+    def _drain_cache(self) -> take_messages.PacksChecked:
+        assert self._context.behind is not None and self._writer is not None
         self._context.behind().drain(self._context.progress)
+        return {"packs_exist": self._writer.packs_exist()}
 
     def _note_time(self) -> None:
         now = time.monotonic()

@@ -40,6 +40,18 @@ class JobEndedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+class CommitTooLargeError(CwError):
+    """The snapshot's commit would have about {size} MiB for {trees} trees, and {limit} MiB are allowed; the
+    job runs on.
+
+    Fix: give the trees fewer labels, or shorter commands, or one command that reads its arguments from a
+    file.
+    """
+
+    code = "commit-too-large"
+    exit_code = ExitCode.REFUSED
+
+
 class NotEndedError(CwError):
     """The job was not ended, because a restore of its snapshot would be refused; it runs on.
 

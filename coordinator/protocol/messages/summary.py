@@ -6,6 +6,8 @@ releases wrote fewer, and one machine writes others than a cluster.
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from cw_snapshot.coordinator.protocol.messages.records import (
@@ -19,6 +21,16 @@ from cw_snapshot.storage.catalog.owners import OwnedSummary
 
 if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
+
+_MOST_REPEATED = 1 << 20
+"""The bytes of all trees' commands up to which each record keeps its own, as older releases expect."""
+
+
+class SummaryRecord(JobRecordJson, total=False):
+    """A tree's record as a commit's summary stores it."""
+
+    command_changes: dict[str, str]
+    """In place of `command`: the arguments in which it differs from `shared_command`, by position."""
 
 
 class TakeSummary(TypedDict, total=False):
@@ -53,8 +65,9 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
     """Each node's addresses by interface, without the management interfaces (those named mgmt*)."""
     management: dict[str, dict[str, list[str]]]
     """Each node's addresses on its management interfaces (those named mgmt*), by interface."""
-    records: list[JobRecordJson | None]
-    """Each tree's record in its node's state directory, as it was at the take."""
+    records: list[SummaryRecord | None]
+    """Each tree's record in its node's state directory, as it was at the take. Read it with `records_of`."""
+    shared_command: list[str]
     samples: list[str]
     """Each tree's `ChunkSample`, by which the next take groups them; only if they don't fit in one group."""
     # On one machine:
@@ -69,3 +82,30 @@ class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
 def summary_of(commit: Commit) -> CommitSummary:
     """Return a commit's summary with its declared type."""
     return cast(CommitSummary, commit.summary)
+
+
+def summary_of_records(records: Sequence[JobRecordJson | None]) -> CommitSummary:
+    """Return the fields of a summary that hold the trees' records. If their commands are large, the first is
+    stored once, and of the others with as many arguments only what differs.
+    """
+    stored = [cast(SummaryRecord, dict(record)) if record else None for record in records]
+    commands = [record["command"] for record in stored if record and "command" in record]
+    if len(json.dumps(commands)) <= _MOST_REPEATED:
+        return {"records": stored}
+    shared = commands[0]
+    for record in stored:
+        if record and "command" in record and len(record["command"]) == len(shared):
+            own = record.pop("command")
+            record["command_changes"] = {str(at): word for at, word in enumerate(own) if word != shared[at]}
+    return {"records": stored, "shared_command": shared}
+
+
+def records_of(summary: CommitSummary) -> list[JobRecordJson | None]:
+    """Return the trees' records, each with its whole command; none for a snapshot of one machine."""
+    shared = summary.get("shared_command", [])
+    records = [record.copy() if record else None for record in summary.get("records", ())]
+    for record in records:
+        if record and "command_changes" in record:
+            changes = record.pop("command_changes")
+            record["command"] = [changes.get(str(at), word) for at, word in enumerate(shared)]
+    return [*records]

@@ -88,6 +88,12 @@ class ShadowResult(TypedDict):
     """Describes the processes whose pages had to be copied in the pause."""
 
 
+class PreparedResult(TypedDict):
+    """What a node reports in a take with GPUs before it locks them. Older agents report nothing."""
+
+    record: NotRequired[JobRecordJson | None]
+
+
 class PauseEndResult(TypedDict, total=False):
     """The timings and notes that a node reports when its tree's pause ends. A GPU job resumes in up to three
     phases (GO, RELEASE, UP), and each may return this; later values replace earlier ones.
@@ -100,7 +106,25 @@ class PauseEndResult(TypedDict, total=False):
     notes: list[str]
 
 
-class StoredPages(TypedDict):
+class PreviousTree(TypedDict, total=False):
+    """The `ManifestRef` of a tree in the job's previous snapshot. It has all fields or none."""
+
+    manifest: str
+    size: int
+    locations: str | None
+    peers: list[str]
+
+
+class PacksChecked(TypedDict):
+    """What a node reports once all its data is in the store: after UPLOAD if the take has that phase, and
+    otherwise after PAGES.
+    """
+
+    packs_exist: NotRequired[bool]
+    """Whether the store has every pack that the tree stored or reused."""
+
+
+class StoredPages(PacksChecked):
     """What a node reports after storing its tree's data in a take: the digest of the manifest, byte counts,
     and the time taken.
     """
@@ -116,6 +140,9 @@ class StoredPages(TypedDict):
     """
     sample: NotRequired[str]
     """A `ChunkSample` of the chunks that the tree has claimed in its group."""
+    locations: NotRequired[str | None]
+    """See `ManifestRef`, also for the next field."""
+    metadata: NotRequired[str | None]
     stats: WriteStatsJson
     extra_memory_bytes: int
     seconds: float
@@ -134,8 +161,9 @@ class TakenTree(PreflightResult, StoredPages):
 
 PLAN: PhaseKey[TreeReportJson] = PhaseKey(Phase.PLAN)
 """The key under which each participant's report of `take --plan` is returned and read, with that report's
-type. A real take with GPUs also has a phase PLAN, but returns nothing from it.
+type. A real take with GPUs also has a phase PLAN, whose key is `PREPARED`.
 """
+PREPARED: PhaseKey[PreparedResult] = PhaseKey(Phase.PLAN)
 OPEN: PhaseKey[PreflightResult] = PhaseKey(Phase.OPEN)
 SKELETON: PhaseKey[DumpedConnections] = PhaseKey(Phase.SKELETON)
 SHADOW: PhaseKey[ShadowResult] = PhaseKey(Phase.SHADOW)
@@ -143,3 +171,4 @@ GO: PhaseKey[PauseEndResult] = PhaseKey(Phase.GO)
 RELEASE: PhaseKey[PauseEndResult] = PhaseKey(Phase.RELEASE)
 UP: PhaseKey[PauseEndResult] = PhaseKey(Phase.UP)
 PAGES: PhaseKey[PagesResult] = PhaseKey(Phase.PAGES)
+UPLOAD: PhaseKey[PacksChecked] = PhaseKey(Phase.UPLOAD)

@@ -79,6 +79,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
         wire.BeginRestore(
             manifest=request.manifest.digest,
             manifest_size=request.manifest.size,
+            locations=request.manifest.peers,
             snapshot=request.snapshot,
             incarnation=request.incarnation,
             record=json.dumps(request.record),
@@ -161,7 +162,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
         begin.job,
         begin.tree,
         told.snapshot,
-        ManifestRef(told.manifest, told.manifest_size, None),
+        ManifestRef(told.manifest, told.manifest_size, peers=tuple(told.locations)),
         told.incarnation,
         json.loads(told.record or "{}"),
         FilePolicy(told.files),

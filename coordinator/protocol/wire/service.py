@@ -22,7 +22,7 @@ WHO = "cw-who"
 the agent.
 """
 SERVICE = "cw_snapshot.v1.Agent"
-PROTOCOL = 6
+PROTOCOL = 7
 """The version of the protocol between coordinators and agents that this release speaks. The comment at the
 top of `agent.proto` says which changes need a higher one.
 """

@@ -28,7 +28,6 @@ from cw_snapshot.snapshot.guard import JobHarmedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.timing import PauseTimes
-from cw_snapshot.storage.format.index import ChunkIndex
 
 
 class Node:
@@ -54,8 +53,8 @@ class Node:
 
 
 class Store:
-    def load_index(self) -> ChunkIndex:
-        return ChunkIndex(())
+    def list_snapshots(self, job: str) -> list[object]:
+        return []
 
 
 def take_of(root: int, state: Path, progress: Any = None) -> None:

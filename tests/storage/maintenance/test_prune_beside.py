@@ -58,7 +58,7 @@ def take_by(repository: Repository, index: ChunkIndex, data: bytes) -> ManifestR
 
 def commit(repository: Repository, index: ChunkIndex, ref: ManifestRef) -> Commit:
     nodes = [NodeManifest("node", ref.digest, ref.size)]
-    return commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
+    return commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
 
 
 def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

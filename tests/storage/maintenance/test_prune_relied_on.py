@@ -46,7 +46,7 @@ def test_a_running_take_keeps_its_packs(repository: Repository, backend: MemoryB
         assert run_prune(repository).marked == 0
         ref = writer.finish({})
     nodes = [NodeManifest("node", ref.digest, ref.size)]
-    commit = commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
+    commit = commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
     for _ in range(3):
         clock.sleep(DAY)
         run_prune(repository)
@@ -70,10 +70,10 @@ def test_a_take_that_relies_on_what_is_marked_meanwhile(
     nodes = [NodeManifest("node", ref.digest, ref.size)]
     if late:
         with pytest.raises(PrunedMeanwhileError, match="given up"):
-            commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
+            commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
         assert repository.list_snapshots() == []
         return
-    commit_safely(repository, index=index, nodes=nodes, job="job", incarnation=0)
+    commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
     clock.sleep(DAY)
     done = run_prune(repository)
     assert (done.deleted, done.copied_bytes > 0) == (0, True), "they are due, but needed again"
@@ -96,7 +96,7 @@ def test_a_prune_that_was_not_alone(repository: Repository, known: bool) -> None
         run_prune(repository, alone=True, grace=timedelta())
     nodes, own = [NodeManifest("node", ref.digest, ref.size)], [ref.index] if ref.index else []
     with pytest.raises(PrunedMeanwhileError):
-        commit_safely(repository, index=index, nodes=nodes, indexes=own, job="job", incarnation=0)
+        commit_safely(repository, relied_on=index, nodes=nodes, indexes=own, job="job", incarnation=0)
     assert repository.list_snapshots() == []
 
 
@@ -121,13 +121,13 @@ def test_a_copy_that_is_late(repository: Repository, clock: Clock) -> None:
     copy = replace(old, nodes=(NodeManifest("node", ref.digest, ref.size),))
     clock.sleep(DAY)
     with pytest.raises(PrunedMeanwhileError):
-        add_commit_safely(repository, copy, index=index)
+        add_commit_safely(repository, copy, relied_on=index)
     assert repository.list_snapshots() == []
     index = repository.load_index()
     ref = store(repository, stream, broker=LocalBroker(index))
     copy = replace(old, nodes=(NodeManifest("node", ref.digest, ref.size),))
-    assert add_commit_safely(repository, copy, index=index)
-    assert not add_commit_safely(repository, copy, index=index)
+    assert add_commit_safely(repository, copy, relied_on=index)
+    assert not add_commit_safely(repository, copy, relied_on=index)
 
 
 def test_a_machine_that_slept_right_at_the_commit(
@@ -149,6 +149,6 @@ def test_a_machine_that_slept_right_at_the_commit(
     slow = over(repository, FaultyBackend(backend, before=sleep))
     nodes = [NodeManifest("node", ref.digest, ref.size)]
     with pytest.raises(PrunedMeanwhileError) as error:
-        commit_safely(slow, index=index, nodes=nodes, job="job", incarnation=0)
+        commit_safely(slow, relied_on=index, nodes=nodes, job="job", incarnation=0)
     assert error.value.exit_code == 5
     assert repository.list_snapshots() == []

@@ -132,7 +132,7 @@ class Dead(BaseException):
     """The process is gone: nothing it would do afterwards happens."""
 
 
-@pytest.mark.parametrize("last", range(12))
+@pytest.mark.parametrize("last", range(16))
 def test_dead_after_any_write(repository: Repository, other: MemoryBackend, last: int) -> None:
     """There is no half snapshot, and the next try makes it whole."""
     commit = take(repository, {"mem": [(0, random_pages(200, 1))]})
@@ -151,8 +151,9 @@ def test_dead_after_any_write(repository: Repository, other: MemoryBackend, last
         survived = True
     except Dead:
         survived = False
-    assert survived == (last >= 11), (
-        "three packs, interim index and its deletion, index, manifest, three of the probe, commit"
+    assert survived == (last >= 15), (
+        "three packs, interim index and hint and their deletions, index, locations, hint, manifest, "
+        "three of the probe, commit"
     )
     assert target.list_snapshots() == ([commit.ref] if survived else [])
     if not survived:

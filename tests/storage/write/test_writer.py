@@ -190,7 +190,7 @@ def test_what_a_peer_stores_is_not_stored_here(repository: Repository, backend: 
     ref = store(repository, {"mem": stream}, broker=PeerHasAll())
     assert backend.names("packs/") == []
     other = store(repository, {"mem": stream}, broker=LocalBroker(ChunkIndex([])))
-    assert other.size == ref.size
+    assert ref.locations is None and other.locations is not None
     assert pour(repository, ref)["mem"].pages == pages_of(stream)
 
 

@@ -117,7 +117,7 @@ def _count_puts() -> int:
     counting = FaultyBackend(backend, before=lambda verb, name: puts.append(name) if "put" in verb else None)
     store(over(repository, counting), STREAMS)
     assert any(name.startswith("packs/") for name in puts)
-    assert puts[-2].startswith("index/")
+    assert puts[-3].startswith("index/") and puts[-2].startswith("locations/")
     assert puts[-1].startswith("manifests/")
     return len(puts)
 

@@ -1,0 +1,107 @@
+"""Finding the packs that hold one tree's chunks, at a cost that does not grow with the repository.
+
+A tree's *locations* list the packs that its take stored or reused. The chunks that another tree of its group
+stored are in that tree's locations. Locations are never updated, so what a prune has moved since, and all
+of a snapshot from before there were locations, is found only in the repository's index objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.format.chunk_ids import Ids
+from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
+from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
+
+_HEAD_THREADS = 32
+_HEADS_PER_THREAD = 8
+"""The fewest requests for which another thread is started."""
+
+
+def read_locations(repository: Repository, digest: str) -> list[IndexedPack]:
+    """Return the packs that one tree stored or reused.
+
+    :raises IntegrityError: the object is missing or damaged.
+    """
+    return repository.read_pack_list(layout.locations_name(digest))
+
+
+def object_sizes(backend: Backend, names: Sequence[str]) -> list[int | None]:
+    """Return the size of each object in bytes, or None if it is missing. Asks the store in parallel."""
+    threads = min(_HEAD_THREADS, len(names) // _HEADS_PER_THREAD)
+    if threads < 2:
+        return [backend.head(name) for name in names]
+    pool = ThreadPoolExecutor(threads, "cw-head")
+    try:
+        return list(pool.map(backend.head, names))
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def existing_packs(backend: Backend, packs: Sequence[IndexedPack]) -> list[IndexedPack]:
+    """Return those of `packs` that the store has, with the right size."""
+    sizes = object_sizes(backend, [layout.pack_name(pack.digest) for pack in packs])
+    return [pack for pack, size in zip(packs, sizes, strict=True) if size == pack.size]
+
+
+class ChunkSearch:
+    """Collects existing packs until each chunk of a manifest is in one. It keeps no other packs in memory.
+
+    :param avoid: digests of packs that must not be used.
+    """
+
+    def __init__(self, repository: Repository, manifest: Manifest, avoid: Collection[str] = ()) -> None:
+        self._repository, self._manifest, self._avoid = repository, manifest, avoid
+        self.packs: dict[str, IndexedPack] = {}
+        """The packs found so far, by digest."""
+        self.missing: NDArray[np.int64] = np.argsort(manifest.chunks[:, 0])
+        """The positions in the manifest of the chunks that none of `packs` has, sorted by the first word of
+        their ids.
+        """
+        self._heads = manifest.chunks[self.missing, 0]
+
+    def in_locations(self, ref: ManifestRef) -> None:
+        """Search the tree's own locations, and then those of its group until nothing is missing. Locations
+        that can't be read are skipped.
+        """
+        for digest in dict.fromkeys((self._manifest.locations, *ref.peers)):
+            if digest is not None and len(self.missing):
+                with suppress(IntegrityError):
+                    self._add(self._useful(read_locations(self._repository, digest)))
+
+    def in_index(self) -> None:
+        """If chunks are missing, search all index objects of the repository, a few at a time. Damaged ones
+        are skipped.
+        """
+        if len(self.missing):
+            self._add(list(self._repository.read_indexes(lambda _: None, self._useful).values()))
+
+    def _useful(self, packs: Iterable[IndexedPack]) -> list[IndexedPack]:
+        """Return the usable packs that seem to hold a missing chunk, judging by the first word of the ids.
+        Their entries are copied, so that the object that they came from can be freed.
+        """
+        useful = []
+        for pack in packs:
+            if pack.digest not in self._avoid and pack.digest not in self.packs:
+                heads = pack.entries["id"][:, 0]
+                if (self._heads.take(self._heads.searchsorted(heads), mode="clip") == heads).any():
+                    useful.append(replace(pack, entries=pack.entries.copy()))
+        return useful
+
+    def _add(self, packs: Sequence[IndexedPack]) -> None:
+        packs = existing_packs(self._repository.backend, packs)
+        if packs:
+            self.packs.update((pack.digest, pack) for pack in packs)
+            ids: Ids = self._manifest.chunks[self.missing]
+            left = ChunkIndex(packs).find(ids) < 0
+            self.missing, self._heads = self.missing[left], self._heads[left]

@@ -1,0 +1,137 @@
+"""Deduplication against a tree's earlier takes, on its own node and without the repository's index."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import numpy as np
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import ChunkSearch, existing_packs
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.format.chunk_ids import Ids, ids_from_list
+from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
+from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.interfaces import ChunkBroker, Claim
+from cw_snapshot.storage.read.reader import load_manifest
+
+_STORED_PER_INDEX_BYTE = 16
+"""How many bytes of pages are stored in the time in which one byte of index objects is searched. A take
+searches the index for chunks that have moved only if that is faster than to store them again.
+"""
+_SMALL_INDEX = 1 << 20
+"""The size in bytes of all index objects up to which a search is always worth it."""
+
+
+@dataclass(frozen=True)
+class TreeHistory:
+    """Says where a take finds what earlier takes of its tree have stored."""
+
+    job: str
+    tree: int = 0
+    previous: ManifestRef | None = None
+    """The tree in the job's previous snapshot, if there is one."""
+    group: Sequence[int] = ()
+    """The numbers of the trees that store chunks for each other in this take."""
+
+
+def previous_commit(repository: Repository, job: str, preferred: str = "") -> Commit | None:
+    """Return the snapshot against which the job's next take deduplicates, or None if there is none or it
+    can't be read. That is the one with the id `preferred` if it exists, and otherwise the one with the latest
+    id: to know the true order, all the job's commits would have to be read.
+    """
+    refs = repository.list_snapshots(job)
+    for ref in [ref for ref in refs if ref.snapshot == preferred] or refs[-1:]:
+        with suppress(IntegrityError, SnapshotNotFoundError):
+            return repository.read_commit(ref)
+    return None
+
+
+def tree_of(commit: Commit | None, tree: int) -> ManifestRef | None:
+    """Return the tree with this number in a snapshot, or None if there is no such tree."""
+    return commit.nodes[tree].ref if commit is not None and tree < len(commit.nodes) else None
+
+
+class KnownChunks:
+    """A `ChunkBroker` that answers `Claim.KNOWN` for the chunks of a tree's previous snapshot, and of its
+    group's takes that did not commit. It passes the other claims on to `others`.
+
+    It relies only on packs that exist and are not marked for deletion when it is created. A `TreeWriter`
+    with this broker lists the packs that it reused in the tree's locations, and leaves hints for the next
+    take.
+
+    :raises StoreError: the store can't be read. Damaged objects only make the take store more.
+    """
+
+    def __init__(self, repository: Repository, history: TreeHistory, others: ChunkBroker) -> None:
+        self._repository, self._others = repository, others
+        self.hints_prefix = layout.hints_prefix(history.job, history.tree)
+        self.old_hints: list[str] = []
+        """The names of the hints that earlier takes of this tree left."""
+        self._index = ChunkIndex(self._reusable_packs(history))
+
+    def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
+        unknown = np.flatnonzero(self._index.find(ids_from_list(ids)) < 0).tolist()
+        if len(unknown) == len(ids):
+            return self._others.claim(ids)
+        answers = [Claim.KNOWN] * len(ids)
+        if unknown:
+            for at, answer in zip(unknown, self._others.claim([ids[at] for at in unknown]), strict=True):
+                answers[at] = answer
+        return answers
+
+    def packs_with(self, chunks: Ids) -> list[IndexedPack]:
+        """Return the packs on which a tree with these chunks relies."""
+        rows = self._index.find(chunks)
+        return self._index.indexed_packs(np.unique(self._index.locations(rows[rows >= 0]).pack).tolist())
+
+    def _reusable_packs(self, history: TreeHistory) -> list[IndexedPack]:
+        # The trash first: a prune deletes packs before their entry, so a pack that was marked is either in
+        # an entry or found to be gone.
+        repository, previous = self._repository, history.previous
+        entries = trash.read_trash(repository.backend, repository.cipher)
+        hints = self._list_hints(history)
+        if any(entry.damage for entry in entries):  # it may name any pack
+            return []
+        marked = trash.marked_among(entries, ())
+        packs: dict[str, IndexedPack] = {}
+        if previous is not None:
+            with suppress(IntegrityError):
+                packs = self._packs_of(previous, marked)
+                committed = {previous.locations, *previous.peers}
+                hints = [name for name in hints if layout.digest_of(name) not in committed]
+        hinted: dict[str, IndexedPack] = {}
+        for name in hints:
+            with suppress(IntegrityError):
+                hinted.update((pack.digest, pack) for pack in repository.read_pack_list(name))
+        more = [pack for digest, pack in hinted.items() if digest not in packs and digest not in marked]
+        return [*packs.values(), *existing_packs(repository.backend, more)]
+
+    def _list_hints(self, history: TreeHistory) -> list[str]:
+        prefixes = (layout.hints_prefix(history.job, tree) for tree in {history.tree, *history.group})
+        names = [found.name for prefix in prefixes for found in self._repository.backend.list(prefix)]
+        self.old_hints = [name for name in names if name.startswith(self.hints_prefix)]
+        return names
+
+    def _packs_of(self, previous: ManifestRef, marked: Collection[str]) -> dict[str, IndexedPack]:
+        manifest = load_manifest(self._repository, previous)
+        search = ChunkSearch(self._repository, manifest, marked)
+        search.in_locations(previous)
+        if len(search.missing):
+            at_stake = len(search.missing) * self._repository.config.chunker.average
+            if self._index_is_within(max(_SMALL_INDEX, at_stake // _STORED_PER_INDEX_BYTE)):
+                search.in_index()
+        return search.packs
+
+    def _index_is_within(self, budget: int) -> bool:
+        """Return whether all index objects have at most `budget` bytes. Lists no more than it must."""
+        for found in self._repository.backend.list(layout.INDEXES):
+            budget -= found.size
+            if budget < 0:
+                return False
+        return True
