@@ -166,8 +166,9 @@ def _take(
 
     @cache
     def check_commit_size() -> None:
-        first = driver.result.results(take_messages.OPEN) or driver.result.results(take_messages.PREPARED)
-        refuse_large_commit([one.get("record") for one in first.values()])
+        opened = [one["record"] for one in driver.result.results(take_messages.OPEN).values()]
+        prepared = [one.get("record") for one in driver.result.results(take_messages.PREPARED).values()]
+        refuse_large_commit(opened or prepared)
 
     def before(phase: Phase) -> None:
         if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause

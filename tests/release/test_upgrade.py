@@ -90,7 +90,8 @@ def test_the_release_and_today_share_a_repository(installed: Command, engine: En
     installed("verify", second["snapshot"])
     packs = set(engine.repository.glob("packs/*/*"))
     today("rm", first)
-    installed("repo prune --alone --grace 0 --max-unused 0")
+    for _ in ("mark", "delete"):
+        installed("repo prune --alone --grace 0 --max-unused 0")
     assert packs - set(engine.repository.glob("packs/*/*")), "chunks have moved"
     for restorer in (installed, today):
         restorer("restore", second["snapshot"], "--files", "keep")
