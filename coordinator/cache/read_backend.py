@@ -67,7 +67,14 @@ class NearestFirstBackend(ForwardingBackend):
         self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
 
     def head(self, name: str) -> int | None:
-        return self._sizes[name] if name in self._sizes else super().head(name)
+        if name in self._sizes:
+            return self._sizes[name]
+        # Readers can do without these two, and must not wait for a store that the caches stand in for.
+        if name.startswith(layout.LOCATIONS) and self.where.whole:
+            return None
+        if name.startswith(layout.METADATA) and self.where.objects:
+            return None
+        return super().head(name)
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         if not self.where.whole:
