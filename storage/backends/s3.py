@@ -21,12 +21,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
 import tenacity
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix, is_name
 from cw_snapshot.storage.backends.layout import PROBES
 from cw_snapshot.storage.backends.s3_address import S3Address, parse_s3
 from cw_snapshot.storage.backends.s3_clients import S3Clients
+from cw_snapshot.storage.backends.s3_direct import DirectClient
 from cw_snapshot.storage.backends.s3_errors import (
     ABSENT,
     BEYOND_END,
@@ -63,6 +65,7 @@ _AUTO_CHECKSUMS = ("crc32", "off", "md5")
 """The upload checksums that are tried, in order, if the S3 address has `checksum=auto`. Older servers know
 only MD5, which is slow, and demand it with object lock.
 """
+_LARGE_BODY = 1 << 20
 
 T = TypeVar("T")
 
@@ -73,7 +76,7 @@ class _ServerState:
     All copies of one `S3Backend` share it, so that none has to find it out again.
     """
 
-    uploader: S3Client
+    uploader: DirectClient
     checksum: str
     """The kind of checksum that is sent with each upload to this S3 server, such as `crc32` or `md5`."""
     answers: bool = False
@@ -99,9 +102,7 @@ class S3Backend(Backend):
         self._stopped: Callable[[], bool] = lambda: False
         with self._translating_errors("connect"):
             self._clients = S3Clients(address)
-        self._server = _ServerState(
-            self._clients.general, "off"
-        )  # until the first write has probed the store
+        self._server = _ServerState(self._clients.reader, "off")  # until the first write has probed the store
 
     @property
     def location(self) -> str:
@@ -178,7 +179,9 @@ class S3Backend(Backend):
         key = self._key(name)
         try:
             return self._retry(
-                lambda: self._size(self._request("head", name, self.client.head_object, Key=key), name)
+                lambda: self._size(
+                    self._request("head", name, self._clients.reader.head_object, Key=key), name
+                )
             )
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
@@ -256,19 +259,19 @@ class S3Backend(Backend):
             "put", name, self._server.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
         )
 
-    def _get(self, name: str, offset: int, length: int | None) -> bytes | None:
+    def _get(self, name: str, offset: int, length: int | None) -> Bytes | None:
         """Send one GET. Return None if the object does not exist or ends before `offset`."""
         part = {}
         if offset or length is not None:
             part["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
         try:
-            answer = self._request("get", name, self.client.get_object, Key=self._key(name), **part)
+            answer = self._request("get", name, self._clients.reader.get_object, Key=self._key(name), **part)
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT | BEYOND_END:
                 return None
             raise
         with self._translating_errors(f"get {name}"):
-            found = bytes(answer["Body"].read())
+            found = _read_body(answer["Body"], answer.get("ContentLength", 0), length)
         if len(found) != self._size(answer, name):
             raise self._truncated_response(name)
         if "ContentRange" not in answer:  # some servers don't know ranges
@@ -358,6 +361,22 @@ class S3Backend(Backend):
     def _key(self, name: str) -> str:
         check_name(name)
         return self.address.prefix + name
+
+
+def _read_body(body: Any, size: int, asked: int | None) -> Bytes:
+    """Read the body of a response that announces `size` bytes. The result is shorter if it broke off.
+
+    A large range goes straight into an array, which gets huge pages. `read` would fault in small pages, and
+    then copy and free them under the GIL.
+    """
+    raw: Any = getattr(body, "_raw_stream", None)
+    if size != asked or size < _LARGE_BODY or not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
+        return bytes(body.read())
+    data, at = np.empty(size, np.uint8).data, 0
+    with raw._error_catcher():  # translates errors, and returns the connection to its pool
+        while at < size and (got := raw._fp.readinto(data[at:])):
+            at += got
+    return data[:at]
 
 
 def open_s3(url: str) -> S3Backend:

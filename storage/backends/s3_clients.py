@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import urlsplit
 
 import boto3
-from botocore.awsrequest import AWSConnection
+from botocore.awsrequest import AWSConnection, AWSHTTPSConnection, AWSHTTPSConnectionPool
 from botocore.config import Config
 
 from cw_snapshot.storage.backends.s3_address import S3Address
+from cw_snapshot.storage.backends.s3_direct import DirectClient
+from cw_snapshot.storage.backends.tls_socket import BulkTlsSocket
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
@@ -41,13 +45,15 @@ class S3Clients:
         if address.path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
+        self.reader = DirectClient(self.general)
+        """The client for the GET and HEAD of objects."""
 
-    def uploader(self, checksum: str) -> S3Client:
+    def uploader(self, checksum: str) -> DirectClient:
         """Create a client for uploads with this kind of checksum."""
         # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
         signed = self._endpoint.scheme != "https" or checksum == "off"
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
-        return self._client(IDLE_TIMEOUT, payload_signing_enabled=signed)
+        return DirectClient(self._client(IDLE_TIMEOUT, payload_signing_enabled=signed))
 
     def _client(self, connect: timedelta, **options: bool) -> S3Client:
         address = self._address
@@ -70,7 +76,24 @@ class S3Clients:
             ),
         )
         client.meta.events.register("before-call.s3.HeadBucket", _follow_no_redirect)
+        with suppress(AttributeError):  # botocore has no option for it; another version may be slower
+            client._endpoint.http_session._pool_classes_by_scheme["https"] = _TlsPool  # type: ignore[attr-defined]
         return client
+
+
+class _TlsConnection(AWSHTTPSConnection):
+    """botocore's connection, which hands whole bodies to a `BulkTlsSocket`."""
+
+    def connect(self) -> None:
+        if self.ssl_context is not None:
+            self.ssl_context.sslsocket_class = BulkTlsSocket
+        super().connect()
+        if isinstance(self.sock, BulkTlsSocket):  # not within the TLS of a proxy
+            self.blocksize = sys.maxsize  # the socket makes the blocks
+
+
+class _TlsPool(AWSHTTPSConnectionPool):
+    ConnectionCls = _TlsConnection
 
 
 def _follow_no_redirect(context: dict[str, Any], **_: object) -> None:

@@ -32,7 +32,7 @@ class UploadBody(io.RawIOBase):
     """A read-only file over a buffer. `read` returns views, not copies."""
 
     def __init__(self, data: Bytes) -> None:
-        self._data = memoryview(data).cast("B")
+        self.view = memoryview(data).cast("B")
         self._at = 0
 
     def readable(self) -> bool:
@@ -42,7 +42,7 @@ class UploadBody(io.RawIOBase):
         return True
 
     def read(self, size: int | None = -1) -> Any:
-        part = self._data[self._at :]
+        part = self.view[self._at :]
         if size is not None and size >= 0:
             part = part[:size]
         self._at += len(part)
@@ -57,7 +57,7 @@ class UploadBody(io.RawIOBase):
         return len(part)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._at = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: len(self._data)}[whence]
+        self._at = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: len(self.view)}[whence]
         return self._at
 
 

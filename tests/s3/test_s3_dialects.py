@@ -7,7 +7,6 @@ import os
 import secrets
 import socket
 import ssl
-import subprocess
 import sys
 import threading
 import time
@@ -35,6 +34,7 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
 )
 from tests.cli.conftest import Run, repository, run, state  # noqa: F401  # fixtures
+from tests.s3.memory_store import server_context
 from tests.s3.proxy import Fault, Proxy, Status, proxy_to
 from tests.s3.servers import BUCKET, KEYS, Server
 from tests.storage.storage_doubles import SMALL_CHUNKS, random_pages, sound, take
@@ -206,11 +206,7 @@ class SlowStore(BaseHTTPRequestHandler):
 
 @contextmanager
 def slow_https(certificate: Path) -> Iterator[str]:
-    key = certificate.with_suffix(".key")
-    request = "req -x509 -newkey ed25519 -nodes -subj /CN=store -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run(["openssl", *request.split(), "-keyout", key, "-out", certificate], check=True)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(certificate, key)
+    context = server_context(certificate)
     with ThreadingHTTPServer(("127.0.0.1", 0), SlowStore) as server:
         server.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
         server.socket = context.wrap_socket(server.socket, server_side=True)

@@ -1,0 +1,177 @@
+"""PUT, GET and HEAD of objects without boto3's model of the API, which doubles a request's processor time.
+
+The first request of each method goes through boto3, which finds the URL and the region. Later ones follow its
+example, and are sent over the same connections. An answer that is not a plain success is handed to boto3 as
+the answer to a request of its own, so errors and redirects are handled there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import urlsplit
+
+from botocore.awsrequest import AWSPreparedRequest
+from botocore.response import StreamingBody
+
+_HEADERS = {
+    "Range": "range",
+    "IfNoneMatch": "if-none-match",
+    "ContentMD5": "content-md5",
+    "ChecksumAlgorithm": "x-amz-sdk-checksum-algorithm",
+    "ChecksumCRC32": "x-amz-checksum-crc32",
+    "ChecksumCRC64NVME": "x-amz-checksum-crc64nvme",
+}
+"""The header that each argument of boto3's calls becomes."""
+_DATE, _PAYLOAD, _TOKEN = "x-amz-date", "x-amz-content-sha256", "x-amz-security-token"
+_UNSIGNED = "UNSIGNED-PAYLOAD"
+_AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=.*/([^/]+)/s3/aws4_request, SignedHeaders=([^,]+),")
+
+
+def authorization(keys: Any, region: str, method: str, path: str, headers: Mapping[str, str]) -> str:
+    """Return the `Authorization` header that signs a request without a query, by AWS's Signature Version 4.
+
+    :param keys: botocore's frozen credentials.
+    :param headers: those to sign, with names in lower case.
+    """
+    names = sorted(headers)
+    lines = [method, path, "", *(f"{name}:{headers[name]}" for name in names), "", ";".join(names)]
+    request = hashlib.sha256("\n".join([*lines, headers[_PAYLOAD]]).encode()).hexdigest()
+    scope = (headers[_DATE][:8], region, "s3", "aws4_request")
+    signature = f"AWS4{keys.secret_key}".encode()
+    for text in (*scope, "\n".join(("AWS4-HMAC-SHA256", headers[_DATE], "/".join(scope), request))):
+        signature = hmac.digest(signature, text.encode(), "sha256")
+    credential = "/".join((keys.access_key, *scope))
+    return f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={lines[-1]}, Signature={signature.hex()}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Example:
+    """What a successful request of boto3 has in common with others of its method."""
+
+    origin: str
+    host: str
+    folder: str
+    """The URL's path up to the object's key."""
+    region: str
+    signs_body: bool
+    unsigned: Mapping[str, bytes]
+    """Headers that are the same in each request."""
+
+
+class _Exchange(threading.local):
+    request: Any = None
+    """The last request that boto3 prepared in this thread."""
+    answer: Any = None
+    """What boto3 gets as the answer to its next request, instead of sending it."""
+
+
+class DirectClient:
+    """Three calls of a boto3 client, with the arguments and results that `S3Backend` uses. Thread-safe."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+        # Neither is public. Without them, every request goes through boto3.
+        self._credentials: Any = getattr(getattr(client, "_request_signer", None), "_credentials", None)
+        self._session: Any = getattr(getattr(client, "_endpoint", None), "http_session", None)
+        self._examples: dict[str, _Example] = {}
+        self._exchange = _Exchange()
+        client.meta.events.register("before-send.s3", self._before_send)
+
+    def put_object(self, **arguments: Any) -> Any:
+        return self._call("PUT", self._client.put_object, arguments)
+
+    def get_object(self, **arguments: Any) -> Any:
+        return self._call("GET", self._client.get_object, arguments)
+
+    def head_object(self, **arguments: Any) -> Any:
+        return self._call("HEAD", self._client.head_object, arguments)
+
+    def _call(self, method: str, through_boto3: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
+        exchange, body = self._exchange, arguments.get("Body")
+        if (example := self._examples.get(method)) and (body is None or body.view):
+            response = self._send(example, method, arguments)
+            if (result := _plain_result(method, response)) is not None:
+                return result
+            exchange.answer = response
+            if body is not None:
+                body.seek(0)
+        try:
+            result = through_boto3(**arguments)
+            self._learn(exchange.request, arguments["Key"])
+            return result
+        finally:
+            exchange.request = exchange.answer = None
+
+    def _before_send(self, request: Any, **_: object) -> Any:
+        exchange = self._exchange
+        answer, exchange.request, exchange.answer = exchange.answer, request, None
+        return answer
+
+    def _learn(self, request: Any, key: str) -> None:
+        """Take a successful request as the example for its method, if we would have signed it the same way.
+        That rules out other kinds of signatures and keys, such as those of directory buckets.
+        """
+        self._examples.pop(request.method, None)
+        url = urlsplit(request.url)
+        sent = {name.lower(): os.fsdecode(value) for name, value in request.headers.items()}
+        sent["host"] = url.netloc.lower().removesuffix(":443" if url.scheme == "https" else ":80")
+        found = _AUTHORIZATION.match(sent.get("authorization", ""))
+        if not (found and self._session and self._credentials and url.path.endswith(f"/{key}")):
+            return
+        signed = {name: sent.get(name, "") for name in found[2].split(";")}
+        known = {"host", "content-length", _DATE, _PAYLOAD, _TOKEN, *_HEADERS.values()}
+        if not {_DATE, _PAYLOAD} <= signed.keys() <= known:
+            return
+        keys = self._credentials.get_frozen_credentials()
+        if authorization(keys, found[1], request.method, url.path, signed) == sent["authorization"]:
+            self._examples[request.method] = _Example(
+                origin=f"{url.scheme}://{url.netloc}",
+                host=sent["host"],
+                folder=url.path.removesuffix(key),
+                region=found[1],
+                signs_body=sent[_PAYLOAD] != _UNSIGNED,
+                unsigned={
+                    name: request.headers[name]
+                    for name in ("User-Agent", "Expect")
+                    if name in request.headers
+                },
+            )
+
+    def _send(self, example: _Example, method: str, arguments: Mapping[str, Any]) -> Any:
+        keys, body = self._credentials.get_frozen_credentials(), arguments.get("Body")
+        data, path = b"" if body is None else body.view, example.folder + arguments["Key"]
+        signed = {_HEADERS[name]: arguments[name] for name in arguments.keys() - {"Bucket", "Key", "Body"}}
+        signed[_PAYLOAD] = hashlib.sha256(data).hexdigest() if example.signs_body else _UNSIGNED
+        signed[_DATE] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        if keys.token:
+            signed[_TOKEN] = keys.token
+        signature = authorization(keys, example.region, method, path, {**signed, "host": example.host})
+        headers: Any = {**signed, **example.unsigned, "Authorization": signature}
+        if data:
+            headers["Content-Length"] = str(len(data))
+        return self._session.send(
+            AWSPreparedRequest(method, example.origin + path, headers, body, method == "GET")
+        )
+
+
+def _plain_result(method: str, response: Any) -> dict[str, Any] | None:
+    """Return what boto3 would make of a response, or None unless that is a plain success."""
+    if response.status_code not in (200, 206):
+        return None
+    if method == "PUT":
+        return None if response.content else {}
+    length = response.headers.get("content-length", "")
+    if not (length.isascii() and length.isdigit()):
+        return None
+    result: dict[str, Any] = {"ContentLength": int(length), "Body": StreamingBody(response.raw, int(length))}
+    if "content-range" in response.headers:
+        result["ContentRange"] = response.headers["content-range"]
+    return result

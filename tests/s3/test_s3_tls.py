@@ -1,0 +1,150 @@
+"""Large bodies over TLS, which bypass the `ssl` module's loop, and requests that bypass boto3's."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from botocore.client import BaseClient
+
+from cw_snapshot.storage.backends import s3_clients, tls_socket
+from cw_snapshot.storage.backends.s3 import open_s3
+from cw_snapshot.storage.errors import StoreUnreachableError
+from tests.s3.memory_store import MemoryStore, Request, memory_store
+from tests.s3.servers import Server
+
+DATA = os.urandom(16 << 20)
+RECORDS, BLOCKS = len(DATA) >> 14, len(DATA) >> 17
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[MemoryStore]:
+    with memory_store(tmp_path) as store:
+        store.objects["x/a"] = DATA
+        yield store
+
+
+@pytest.mark.parametrize("native", [True, False])
+def test_python_handles_single_records_only_where_it_must(
+    server: MemoryStore, monkeypatch: pytest.MonkeyPatch, native: bool
+) -> None:
+    calls = {"send": 0, "read": 0}
+
+    def counted(name: str) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            calls[name] += 1
+            return getattr(ssl.SSLSocket, name)(*arguments)
+
+        return call
+
+    for name in calls:
+        monkeypatch.setattr(tls_socket.BulkTlsSocket, name, counted(name))
+    if not native:
+        monkeypatch.setattr(tls_socket, "_libraries", lambda: None)
+    store = open_s3(server.url)
+    store.put("b", DATA)
+    assert server.objects["x/b"] == DATA == bytes(store.get_range("b", 0, len(DATA)))
+    assert [calls["send"] < BLOCKS, calls["read"] < RECORDS // 2] == [native, native]
+
+
+def _end(request: Request) -> None:
+    request.connection.shutdown(socket.SHUT_RDWR)
+
+
+def _reset(request: Request) -> None:
+    request.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    os.close(request.connection.detach())
+
+
+def _forge(request: Request) -> None:
+    with socket.fromfd(request.connection.fileno(), socket.AF_INET, socket.SOCK_STREAM) as plain:
+        plain.sendall(b"\x17\x03\x03\x01\x00" + bytes(256))
+    _stall(request)
+
+
+def _stall(request: Request) -> None:
+    request.rfile.read(1)  # until the client has left
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [(_end, "broke off"), (_reset, "reset"), (_forge, "BAD_RECORD_MAC"), (_stall, "timed out")],
+)
+def test_a_body_that_breaks_off_is_fetched_again(
+    server: MemoryStore, monkeypatch: pytest.MonkeyPatch, fault: Callable[[Request], None], said: str
+) -> None:
+    def half(request: Request, body: memoryview) -> None:
+        server.send_body = whole
+        request.close_connection = True
+        request.wfile.write(body[: len(body) // 2])
+        fault(request)
+
+    if fault is _stall:
+        monkeypatch.setattr(s3_clients, "IDLE_TIMEOUT", timedelta(seconds=1))
+    whole, server.send_body = server.send_body, half
+    assert bytes(open_s3(server.url).get_range("a", 0, len(DATA))) == DATA
+    server.send_body = half
+    with pytest.raises(StoreUnreachableError, match=said):
+        open_s3(f"{server.url}&patience=0").get_range("a", 0, len(DATA))
+
+
+def test_an_upload_that_is_cut_off_is_sent_again(server: MemoryStore) -> None:
+    def cut(request: Request) -> None:
+        monkeypatch.undo()
+        request.rfile.read(1 << 20)
+        request.close_connection = True
+        _reset(request)
+
+    store = open_s3(server.url)
+    store.check_writable()
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(Request, "do_PUT", cut)
+        store.put("b", DATA)
+    assert server.objects["x/b"] == DATA and len(server.connections) > 2
+
+
+def test_64_threads_open_64_connections_once(server: MemoryStore) -> None:
+    store, together = open_s3(server.url), threading.Barrier(64)
+    server.send_body = lambda request, body: (together.wait(120), request.wfile.write(body))
+    with ThreadPoolExecutor(64) as pool:
+        for _ in range(2):
+            assert b"".join(pool.map(lambda at: store.get_range("a", at, 1), range(64))) == DATA[:64]
+    assert len(server.connections) == 64
+
+
+@pytest.mark.parametrize("checksum", ["crc32", "crc64nvme", "off"])
+def test_a_real_server_accepts_the_requests_that_we_sign(
+    seaweedfs: Server, place: str, checksum: str
+) -> None:
+    store = open_s3(seaweedfs.url(place, checksum=checksum))
+    store.put("first", b"1")
+    assert store.head("first") == 1
+    with patch.object(BaseClient, "_make_api_call", side_effect=AssertionError("through boto3")):
+        assert store.put_if_absent("b", DATA[:5000])
+        assert (store.head("b"), store.get_range("b", 7, 9)) == (5000, DATA[7:16])
+
+
+def test_each_request_has_the_session_token_and_a_refusal_is_not_repeated(
+    server: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def head(request: Request) -> None:
+        seen.append((request.headers["X-Amz-Security-Token"], "amz-sdk-request" in request.headers))
+        answer(request)
+
+    seen: list[tuple[str, bool]] = []
+    answer = Request.do_HEAD
+    monkeypatch.setattr(Request, "do_HEAD", head)
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
+    store = open_s3(server.url)
+    assert [store.head(name) for name in ("a", "a", "absent")] == [len(DATA), len(DATA), None]
+    assert seen == [("token", True), ("token", False), ("token", False)]
