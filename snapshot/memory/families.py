@@ -17,6 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from cw_snapshot.snapshot.kernel.pagemap import Runs, addresses_of, runs_of
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.memory.ranges import Ranges
 
 UInt64Array = npt.NDArray[np.uint64]
 
@@ -81,6 +83,24 @@ class ForkFamily:
 
     def runs(self, member: int) -> Runs:
         return runs_of(self.members[member])
+
+
+def candidate_runs(runs: Mapping[int, Runs], parents: Mapping[int, int]) -> dict[int, Runs]:
+    """Return, by pid, the address ranges at which a process may share pages with its parent or a child: those
+    at which both have pages. Looking at frames costs time and memory for each page, and most of a rank's
+    memory, such as the copy of its GPU's, is in neither its launcher nor its data loaders.
+
+    :param runs: by pid, the (start, bytes) ranges of each process's pages.
+    """
+    pages = {pid: Ranges.of(own) for pid, own in runs.items()}
+    common: dict[int, list[Ranges]] = {pid: [] for pid in runs}
+    for child, parent in parents.items():
+        if child in pages and parent in pages:
+            both = pages[child] & pages[parent]
+            if both.bytes >= MIN_SHARED_PAGES * PAGE_SIZE:
+                common[child].append(both)
+                common[parent].append(both)
+    return {pid: Ranges.union(found).runs() for pid, found in common.items() if found}
 
 
 def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]) -> dict[int, TaskPages]:

@@ -52,6 +52,10 @@ class Ranges:
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return zip(self.starts.tolist(), self.ends.tolist(), strict=True)
 
+    def runs(self) -> list[tuple[int, int]]:
+        """Return (start address, size in bytes) of each range, ascending."""
+        return [(start, end - start) for start, end in self]
+
     def __or__(self, other: Ranges) -> Ranges:
         return Ranges.union([self, other]) if self and other else self or other
 

@@ -15,7 +15,13 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.cgroups import leave_pids_groups
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.families import ForkFamily, TaskPages, find_families, read_frames
+from cw_snapshot.snapshot.memory.families import (
+    ForkFamily,
+    TaskPages,
+    candidate_runs,
+    find_families,
+    read_frames,
+)
 from cw_snapshot.snapshot.memory.family_images import FamilyPages
 from cw_snapshot.snapshot.memory.pages import ProcessPages
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError, ShadowKeeper, find_shadows
@@ -101,9 +107,8 @@ class ShadowPages:
         for pid, task in memory.items():
             alive, drop = partial(self._alive, pid), partial(self._drop, pid)
             sources[pid] = task.source(self._shadow.get(pid, 0), alive, drop)
-        self.families = find_families(
-            self._read_frames(sources), {t.ns_pid: t.parent for t in images.tasks(folder)}
-        )
+        parents = {task.ns_pid: task.parent for task in images.tasks(folder)}
+        self.families = find_families(self._read_frames(sources, parents), parents)
         found = [self._family(family, sources, folder) for family in self.families]
         found += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
         for pid, source in sources.items():
@@ -137,11 +142,14 @@ class ShadowPages:
             if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
                 self._shadows.free(shadow, start, end)
 
-    def _read_frames(self, sources: Mapping[int, StreamSource]) -> dict[int, TaskPages]:
+    def _read_frames(
+        self, sources: Mapping[int, StreamSource], parents: Mapping[int, int]
+    ) -> dict[int, TaskPages]:
         """Return the physical page frames of the shadows' pages, by pid, to find those that processes share
         after a fork.
         """
         runs = {pid: one.read_from_process() for pid, one in sources.items() if isinstance(one, ProcessPages)}
+        runs = candidate_runs(runs, parents)
         with ExitStack() as stack:
             pagemaps = {pid: stack.enter_context(Pagemap(self._shadow[pid])) for pid in runs}
             return read_frames(runs, lambda pid, some: pagemaps[pid].frames(some))

@@ -12,6 +12,7 @@ from cw_snapshot.snapshot.memory.families import (
     MIN_SHARED_PAGES,
     ForkFamily,
     TaskPages,
+    candidate_runs,
     find_families,
     read_frames,
 )
@@ -121,7 +122,16 @@ class Kernel:
 
     def families(self, parents: dict[int, int]) -> list[ForkFamily]:
         runs = {pid: runs_of(task(mine).addresses) for pid, mine in self.frames.items()}
-        return find_families(read_frames(runs, self.read), parents)
+        return find_families(read_frames(candidate_runs(runs, parents), self.read), parents)
+
+
+@pytest.mark.parametrize("own", [1000, 10000])
+def test_memory_that_no_relative_has_is_not_looked_at(own: int) -> None:
+    """A launcher, a rank with much memory of its own, and the rank's data loader."""
+    large = {page: page for page in range(10**6, 10**6 + own)}
+    kernel = Kernel({1: {0: 5}, 2: {**alike(N), **large}, 3: {**alike(N), 5000: 6}}, {})
+    (family,) = kernel.families({2: 1, 3: 2})
+    assert (family.root, len(family.addresses), sum(kernel.pages_read)) == (2, N, 4 * N)
 
 
 def test_looks_that_disagree() -> None:
@@ -150,7 +160,7 @@ def test_pages_in_swap_are_given_up(swapped: int, looks: int) -> None:
     kernel = Kernel({1: pages, 2: pages, 3: {}}, {})
     (family,) = kernel.families({2: 1, 3: 1})
     assert numbers(family, 2) == set(alike(N))
-    assert len(kernel.pages_read) == 2 * 3 * looks
+    assert len(kernel.pages_read) == 2 * 2 * looks
 
 
 @st.composite
