@@ -1,55 +1,59 @@
-"""Background priority: page and compression threads use the CPU that the job leaves, with a small minimum.
+"""Background priority: beside a job that keeps all CPUs busy, storing its pages gets about a quarter of them.
 
-At SCHED_IDLE a thread gets 1/300 of a busy core. Beside a job that uses every CPU, a take would never finish
-and its shadows would cost ever more memory. A thread that waits for a CPU may also hold a lock that others
-need. So when one thread starves, all get a small share.
+A smaller share delays the snapshot, and its shadows cost ever more memory meanwhile. A thread that waits for
+a CPU may also hold the GIL, which the threads that watch the job's memory and listen for an abort need.
+
+A nice value only counts among the threads of one scheduling group (sched(7)). Without the cpu controller of
+cgroups each session is such a group, an autogroup, which has a nice value of its own. Between cgroups only
+their weights count, and those are the administrator's.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
+THREAD_NICE = 7
+"""The nice value of background threads. Readers and compressing threads together outnumber the CPUs, so it is
+higher than `SESSION_NICE`.
+"""
+SESSION_NICE = 4
+"""The nice value that gives our session 29 % of the CPUs beside one busy session."""
+_WEIGHT_STEP = 1.25
+"""Each nice level divides the scheduler's weight by this (kernel/sched/core.c, sched_prio_to_weight)."""
 _NICEST = 19
-_MINIMUM_SHARE_NICE = 10
-"""The nice value that gives a thread a tenth of a core beside one busy thread of normal priority."""
-_POLL_SECONDS = 5.0
-"""Seconds between two checks for starved threads."""
-_MIN_SHARE = 0.05
+_AUTOGROUP = Path("/proc/self/autogroup")
 
 _yielding: set[int] = set()
-"""The kernel's ids of our threads that run at background priority, and are watched in case they get no CPU
-time.
-"""
+"""The kernel's ids of our background threads."""
 _lock = threading.Lock()
-_job_waits = threading.Event()
-
-
-@dataclass(frozen=True)
-class SchedulerTimes:
-    """A thread's scheduler times so far, in seconds."""
-
-    ran: float
-    waited: float
-    """Time spent runnable while others ran."""
+_job_waits = False
 
 
 def yield_to_job() -> None:
-    """Run the calling thread only on otherwise idle CPUs (SCHED_IDLE, sched(7)), so that it does not slow the
-    job. If it then gets almost no CPU time, a monitor thread gives it a small share. Other threads keep their
-    priority.
-    """
+    """Give the calling thread background priority. Other threads keep theirs."""
     with _lock:
-        if not _job_waits.is_set():
-            _set_policy(0, os.SCHED_IDLE, _NICEST)
-        if not _yielding:
-            threading.Thread(target=_monitor_starvation, name="cw-priority", daemon=True).start()
         _yielding.add(threading.get_native_id())
+        _set_nice(threading.get_native_id())
+
+
+def job_waits() -> bool:
+    """Return whether background threads run at normal priority now."""
+    return _job_waits
+
+
+def set_job_waits(waits: bool) -> None:
+    """Give all background threads normal priority if the job waits for them, or else background priority."""
+    global _job_waits
+    with _lock:
+        _job_waits = waits
+        _yielding.intersection_update(map(int, os.listdir("/proc/self/task")))  # ids are reused
+        for thread in _yielding:
+            _set_nice(thread)
 
 
 @contextmanager
@@ -58,65 +62,38 @@ def normal_priority() -> Iterator[None]:
 
     Use it when the job stays stopped until they finish: low priority would only give the CPUs to other jobs.
     """
-    with _lock:
-        _job_waits.set()
-        _set_policy_of_all(os.SCHED_OTHER, os.getpriority(os.PRIO_PROCESS, 0))
+    set_job_waits(True)
     try:
         yield
     finally:
-        with _lock:
-            _job_waits.clear()
-            _set_policy_of_all(os.SCHED_IDLE, _NICEST)
+        set_job_waits(False)
 
 
-def _set_policy_of_all(policy: int, nice: int) -> None:
-    for thread in filter(scheduler_times, _yielding):  # the id of one that has exited may be another's by now
-        _set_policy(thread, policy, nice)
-
-
-def _set_policy(thread: int, policy: int, nice: int) -> None:
-    with suppress(OSError):  # it has exited
-        os.sched_setscheduler(thread, policy, os.sched_param(0))
-        os.setpriority(os.PRIO_PROCESS, thread, nice)
-
-
-def is_starved(before: SchedulerTimes, now: SchedulerTimes) -> bool:
-    """Return whether a thread mostly waited for a CPU and hardly ran, between two readings of its scheduler
-    times.
-    """
-    ran, waited = now.ran - before.ran, now.waited - before.waited
-    return waited > _POLL_SECONDS / 2 and ran < _MIN_SHARE * waited
-
-
-def grant_minimum_share(thread: int) -> None:
-    """Give a starved background thread a small CPU share."""
-    if not _job_waits.is_set():
-        _set_policy(thread, os.SCHED_BATCH, _MINIMUM_SHARE_NICE)
-
-
-def scheduler_times(thread: int) -> SchedulerTimes | None:
-    """Return the scheduler times of one of our threads, or None if it has exited.
-
-    Source: the kernel's Documentation/scheduler/sched-stats.rst.
-    """
+@contextmanager
+def background_session() -> Iterator[None]:
+    """Give our session background priority within this context, if this process leads it."""
+    set_session_nice(session_nice(1))
     try:
-        ran, waited, _ = Path(f"/proc/self/task/{thread}/schedstat").read_text().split()
-    except (OSError, ValueError):
-        return None
-    return SchedulerTimes(int(ran) / 1e9, int(waited) / 1e9)
+        yield
+    finally:
+        set_session_nice(0)
 
 
-def _monitor_starvation() -> None:
-    """Watch the background threads until all have exited, and raise their priority if one starves."""
-    before: dict[int, SchedulerTimes] = {}
-    while True:
-        time.sleep(_POLL_SECONDS)
-        with _lock:
-            now = {thread: found for thread in _yielding if (found := scheduler_times(thread)) is not None}
-            _yielding.intersection_update(now)
-            if not _yielding:
-                return
-        if any(thread in before and is_starved(before[thread], found) for thread, found in now.items()):
-            for thread in now:
-                grant_minimum_share(thread)
-        before = now
+def session_nice(sessions: int) -> int:
+    """Return the nice value at which this many sessions together weigh as much as one at `SESSION_NICE`."""
+    return min(SESSION_NICE + round(math.log(sessions, _WEIGHT_STEP)), _NICEST)
+
+
+def set_session_nice(nice: int) -> None:
+    """Set the nice value of our autogroup, if this process leads its session. Any other session is a shell's
+    or a service's, and would keep the value if we were killed.
+    """
+    if os.getsid(0) == os.getpid():
+        with suppress(OSError):  # a kernel without autogroups
+            _AUTOGROUP.write_text(str(nice))
+
+
+def _set_nice(thread: int) -> None:
+    usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
+    with suppress(OSError):  # it has exited, or may not lower its nice value
+        os.setpriority(os.PRIO_PROCESS, thread, usual if _job_waits else max(usual, THREAD_NICE))

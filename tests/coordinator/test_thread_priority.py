@@ -1,64 +1,51 @@
-"""Threads that may wait give way to the job, but not for ever."""
+"""Threads that may wait give way to the job, unless the job waits for them."""
 
 from __future__ import annotations
 
 import os
-import threading
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from cw_snapshot.coordinator import thread_priority
-from cw_snapshot.coordinator.thread_priority import SchedulerTimes, is_starved
-from tests.engine import eventually
+from cw_snapshot.coordinator.thread_priority import SESSION_NICE, THREAD_NICE, session_nice
 
-
-@pytest.mark.parametrize(
-    ("ran", "waited", "starved"),
-    [(0.0, 5.0, True), (0.1, 4.9, True), (1.0, 4.0, False), (0.0, 0.0, False), (0.01, 0.5, False)],
-)
-def test_who_starves(ran: float, waited: float, starved: bool) -> None:
-    assert is_starved(SchedulerTimes(7.0, 3.0), SchedulerTimes(7.0 + ran, 3.0 + waited)) == starved
-
-
-@pytest.mark.root
-def test_who_starves_gets_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until then a thread runs only where nobody else does. When it ends, nobody looks any more."""
-    monkeypatch.setattr(thread_priority, "_POLL_SECONDS", 0.01)
-    starving, done, ready = threading.Event(), threading.Event(), threading.Event()
-    monkeypatch.setattr(thread_priority, "is_starved", lambda before, now: starving.is_set())
-    ids = []
-
-    def work() -> None:
-        thread_priority.yield_to_job()
-        ids.append(threading.get_native_id())
-        ready.set()
-        done.wait()
-
-    thread = threading.Thread(target=work)
-    thread.start()
-    try:
-        ready.wait()
-        assert os.sched_getscheduler(ids[0]) == os.SCHED_IDLE
-        starving.set()
-        eventually("it gets a share", lambda: os.getpriority(os.PRIO_PROCESS, ids[0]) == 10)
-        assert os.sched_getscheduler(ids[0]) == os.SCHED_BATCH
-        assert os.sched_getscheduler(0) == os.SCHED_OTHER
-    finally:
-        done.set()
-        thread.join()
-    eventually("nobody looks", lambda: all(t.name != "cw-priority" for t in threading.enumerate()))
+SESSION = """
+from pathlib import Path
+from cw_snapshot.coordinator.thread_priority import background_session
+with background_session():
+    print(Path("/proc/self/autogroup").read_text().split()[-1])
+print(Path("/proc/self/autogroup").read_text().split()[-1])
+"""
 
 
 @pytest.mark.root
 def test_nobody_yields_to_a_job_that_waits() -> None:
+    usual = os.nice(0)
     with ThreadPoolExecutor(1, initializer=thread_priority.yield_to_job) as earlier:
-        assert earlier.submit(os.sched_getscheduler, 0).result() == os.SCHED_IDLE
+        assert earlier.submit(os.nice, 0).result() == max(usual, THREAD_NICE)
+        assert os.nice(0) == usual
         with ThreadPoolExecutor(1, initializer=thread_priority.yield_to_job) as later:
 
-            def policies() -> set[int]:
-                return {pool.submit(os.sched_getscheduler, 0).result() for pool in (earlier, later)}
+            def values() -> set[int]:
+                return {pool.submit(os.nice, 0).result() for pool in (earlier, later)}
 
             with thread_priority.normal_priority():
-                assert policies() == {os.SCHED_OTHER}
-            assert policies() == {os.SCHED_IDLE}
+                assert values() == {usual}
+            assert values() == {max(usual, THREAD_NICE)}
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("leader", "nice"), [("exec", SESSION_NICE), ("", 0)])
+def test_only_a_session_of_our_own_yields(leader: str, nice: int) -> None:
+    words = ["sh", "-c", f'{leader} "$@"; true', "sh", sys.executable, "-c", SESSION]
+    printed = subprocess.check_output(words, start_new_session=True, text=True)
+    assert printed.split() == [str(nice), "0"]
+
+
+def test_sessions_share_one_weight() -> None:
+    for sessions in (1, 2, 8, 16):
+        assert sessions * 1.25 ** (SESSION_NICE - session_nice(sessions)) == pytest.approx(1, abs=0.12)
+    assert session_nice(1000) == 19

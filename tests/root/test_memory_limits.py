@@ -113,8 +113,7 @@ def test_who_reads_a_dropped_shadow_hurries(monkeypatch: pytest.MonkeyPatch) -> 
     dropped = threading.Event()
     try:
         watch.start(dropped.set)
-        eventually("it hurries", lambda: os.sched_getscheduler(ids[0]) == os.SCHED_OTHER)
-        assert os.getpriority(os.PRIO_PROCESS, ids[0]) == os.getpriority(os.PRIO_PROCESS, os.getpid())
+        eventually("it hurries", lambda: os.getpriority(os.PRIO_PROCESS, ids[0]) == os.nice(0))
         assert dropped.is_set()
     finally:
         done.set()

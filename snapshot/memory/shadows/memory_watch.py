@@ -146,7 +146,6 @@ def _restore_thread_priority() -> None:
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
     for name in os.listdir("/proc/self/task"):
         with suppress(OSError):  # it has exited
-            os.sched_setscheduler(int(name), os.SCHED_OTHER, os.sched_param(0))
             os.setpriority(os.PRIO_PROCESS, int(name), usual)
 
 
