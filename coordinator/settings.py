@@ -202,8 +202,12 @@ class Settings:
     """The most uploads that a tree has in flight, and the most downloads of its restore; None for the
     default. A coordinator's value overrides those of the nodes.
     """
+    page_worker_size: int | None = None
+    """The size from which the memory of a process or GPU is stored by a worker process of its own; 0 for
+    never. None for 2 GiB if there are more than 8 threads, and otherwise never.
+    """
     limit_memory: int | None = None
-    """A take's buffer limit in bytes; None for a quarter of the available memory."""
+    """A take's buffer limit in bytes; None for a quarter of the available memory, up to 8 GiB."""
     compression: Compression = Compression.AUTO
     """How much CPU time a take spends on compression."""
     library_copies: int = BUDGET
@@ -328,6 +332,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MAX_THREADS),
     "uploads": partial(_parse_number, _MAX_THREADS),
+    "page_worker_size": parse_size,
     "limit_memory": parse_size,
     "compression": _parse_compression,
     "library_copies": parse_size,

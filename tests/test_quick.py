@@ -22,7 +22,8 @@ PROMISES = {
 }
 FEATURES = {
     "api", "cache", "cluster", "containers", "drill", "encryption", "export", "files", "gpu", "migration",
-    "nccl", "network", "old-snapshots", "policy", "recovery", "report", "resume", "s3", "standby", "users",
+    "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report", "resume", "s3",
+    "standby", "users",
 }  # fmt: skip
 
 

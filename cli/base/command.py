@@ -286,7 +286,9 @@ def settings_options(*names: str) -> Decorator:
             help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
         ),
         "limit_memory": option(
-            "--limit-memory", metavar="SIZE", help="Memory for buffers (a quarter of what is available)."
+            "--limit-memory",
+            metavar="SIZE",
+            help="Memory for buffers (a quarter of what is available, up to 8G in a take).",
         ),
         "compression": option(
             "--compression",

@@ -21,6 +21,7 @@ _NUMBERS = {
     "mbind": (237, 235),
     "set_mempolicy": (238, 237),
     "get_mempolicy": (239, 236),
+    "move_pages": (279, 239),
     "ioprio_set": (251, 30),
     "ioprio_get": (252, 31),
 }

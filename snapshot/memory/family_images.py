@@ -29,7 +29,7 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.memory.families import ForkFamily
-from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 
 FOLDER = "family"
 _LINK = "parent"

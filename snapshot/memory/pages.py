@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,21 +13,12 @@ import numpy.typing as npt
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.images import Vma
-from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, addresses_of, join, runs_of
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
 from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece, ProcessMemory, UnwritableError
+from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError, PageFile
 from cw_snapshot.snapshot.memory.ranges import Ranges
 
 _ZERO_BYTES = 1 << 20
-
-
-class MemoryUnreadableError(CwError):
-    """Memory of process {pid} at {address:#x} could not be read: {why}.
-
-    Fix: take again; if it happens again, report it with `cw-snapshot show` of an earlier snapshot.
-    """
-
-    code = "memory-unreadable"
-    exit_code = ExitCode.LOST
 
 
 class PageWriteFailedError(CwError):
@@ -123,12 +115,17 @@ class ProcessPages:
         """
         return self._here
 
+    def open_page_file(self) -> PageFile:
+        """Return the pages of :meth:`read_from_process` for another process to read. The caller closes the
+        descriptor, and calls :meth:`finish` after the last read.
+        """
+        return PageFile(os.open(f"/proc/{self._pid}/mem", os.O_RDONLY), self._here, self._pid)
+
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
         """Do not read the pages at these addresses: the process shares them after a fork, and they are stored
         once, separately.
         """
-        pages = addresses_of(self._here)
-        self._here = runs_of(pages[~np.isin(pages, addresses, assume_unique=True)])
+        self._here = (Ranges.of(self._here) - Ranges.of(runs_of(addresses))).runs()
 
     @property
     def bytes(self) -> int:

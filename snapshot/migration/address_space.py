@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.memory.families import UInt64Array
-from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.migration.batches import MAX_PAGES, finish_page_batch, page_area
 from cw_snapshot.snapshot.migration.sender import BatchPacker
 

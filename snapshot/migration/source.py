@@ -24,7 +24,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.libraries.budget import BUDGET
-from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
 from cw_snapshot.snapshot.migration import dirty_pages, requirements

@@ -339,6 +339,11 @@ class TreeTake:
         return self._pages.held_bytes() if self._pages else None
 
     @property
+    def stopped(self) -> bool:
+        """Whether the job has been stopped, and not resumed."""
+        return self._stopped
+
+    @property
     def plugin_stats(self) -> PluginStats:
         """The statistics that our criu plugin, which makes the shadows, has recorded during this dump; valid
         until :meth:`end`.

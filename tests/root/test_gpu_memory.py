@@ -14,7 +14,7 @@ import pytest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.memory.pages import MemoryUnreadableError
+from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from tests import fake_gpu

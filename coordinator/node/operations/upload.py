@@ -13,11 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.node.operations.take_errors import ShadowsDoNotFitError
+from cw_snapshot.coordinator.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.owners import ROOT
 from cw_snapshot.coordinator.settings import Settings
-from cw_snapshot.coordinator.shares.writer import MemorySharingWriter
-from cw_snapshot.coordinator.thread_priority import normal_priority, yield_to_job
+from cw_snapshot.coordinator.thread_priority import background_session, normal_priority, yield_to_job
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.cost.predict import Prediction
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -32,13 +32,15 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.stats import WriteStats
-from cw_snapshot.storage.write.stream_writer import WriterSizes
-from cw_snapshot.storage.write.writer import TreeWriter
 
 _MEMORY_PARTS = 4
 """The divisor of the available memory that gives the budget for the takes' upload buffers: 4 means
 a quarter.
 """
+_USEFUL_MEMORY = 8 << 30
+"""The most that one take uses by default. It keeps 8 page workers with 8 threads and 8 uploads each busy."""
+_MEMORY_PER_UPLOAD = 128 << 20
+"""What a take may use for each upload in flight, where that comes to more than `_USEFUL_MEMORY`."""
 _LEAST_MEMORY = 512 << 20
 """The least memory, in bytes, that takes get for their upload buffers, however little the machine has
 available.
@@ -59,8 +61,14 @@ def _budgets() -> dict[str, int]:
 
 
 def default_memory() -> int:
-    """Return the buffer size in bytes of a take that runs alone, without `--limit-memory`."""
+    """Return the bytes that the buffers of all takes may use without `--limit-memory`."""
     return min(_budgets().values())
+
+
+def writer_memory(settings: Settings) -> int:
+    """Return the most bytes that one tree's buffers and page workers use."""
+    useful = max(_USEFUL_MEMORY, settings.upload_limit * _MEMORY_PER_UPLOAD)
+    return settings.limit_memory or min(default_memory(), useful)
 
 
 def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
@@ -79,23 +87,14 @@ def tree_writer(
     settings: Settings,
     progress: Callable[[WriteStats], None],
     owner: str = ROOT,
-) -> TreeWriter:
-    """Return the writer that stores one tree's data in the repository. Its threads use only CPU time that the
-    job leaves idle, and it shares its memory budget with the writers of other takes.
+) -> ParallelWriter:
+    """Return the writer that stores one tree's data in the repository. Its threads run at background
+    priority, and it shares its memory budget with the writers of other takes.
 
     :param owner: the job's owner.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
-    writer = MemorySharingWriter(
-        repository,
-        broker,
-        threads=settings.threads,
-        memory=settings.limit_memory or min(budgets.values()),
-        compression=settings.compression,
-        progress=progress,
-        worker_init=yield_to_job,
-        sizes=WriterSizes(uploaders=settings.upload_limit),
-    )
+    writer = ParallelWriter(repository, broker, settings, memory=writer_memory(settings), progress=progress)
     writer.share(owner, budgets)
     return writer
 
@@ -125,7 +124,7 @@ class TreeUpload:
     :param tree: number of the tree among those of the job.
     """
 
-    def __init__(self, node: TreeTake, writer: TreeWriter, threads: int, tree: int) -> None:
+    def __init__(self, node: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
         self._node, self._writer, self._tree = node, writer, tree
         self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
@@ -155,7 +154,7 @@ class TreeUpload:
         """Store the tree's remaining pages and files, and then its manifest. Return the manifest's digest and
         size, which the commit lists.
         """
-        with self._explained():
+        with self._explained(), normal_priority() if self._node.stopped else background_session():
             self._add(self._node.streams())
             try:
                 for read in self._reads:
@@ -177,6 +176,7 @@ class TreeUpload:
     def _add(self, streams: Sequence[TakeStream]) -> None:
         sizes = [sum(size for _, size in stream.source.runs()) for stream in streams]
         self.total += sum(sizes)
+        self._writer.expect((stream.name, stream.source) for stream in streams)
         add = self._writer.add_stream
         for one, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):
             self._reads.append(self._pool.submit(add, one.name, one.source, one.lane, one.size, begin=begin))

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
+from cw_snapshot.snapshot.memory.page_file import PageFile
 from cw_snapshot.snapshot.memory.pages import ProcessPages
 
 _COPY_BYTES = 1 << 20
@@ -42,6 +43,11 @@ class FileBytes:
     def runs(self) -> Runs:
         pages = -(-self.size // STORED_PAGE)
         return [(0, pages * STORED_PAGE)] if pages else []
+
+    def open_page_file(self) -> PageFile:
+        """Return the file's whole pages for another process to read. The caller closes the descriptor."""
+        whole = self.size - self.size % STORED_PAGE
+        return PageFile(os.open(self._path, os.O_RDONLY), [(0, whole)] if whole else [])
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         if self._fd < 0:

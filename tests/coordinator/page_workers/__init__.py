@@ -1,0 +1,1 @@
+"""The processes that store and restore large ranks."""
