@@ -101,7 +101,7 @@ def refuse_if_running(
     :raises ClusterJobRunsError, NodesMayRunJobError, JobBeingRestoredError: the job runs, may run, or is
         being restored.
     """
-    needed = [node for node in dict.fromkeys(nodes) if node not in assume_dead]
+    needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
     answers, slow = describe_nodes_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
@@ -290,17 +290,17 @@ def end(
     :raises JobMayRunError: a node does not answer; the others have stopped their trees.
     :raises JobBeingRestoredError: a restore is under way, so the job would run again in a moment.
     """
-    trees = [(tree, node) for tree, node in enumerate(nodes) if node not in assume_dead]
+    trees = dict.fromkeys((tree, node) for tree, node in enumerate(nodes) if node not in assume_dead)
     answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)
     _refuse_if_restored(job, answers)
     for node, answer in answers.items():
-        trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in trees]
+        trees |= dict.fromkeys((tree, node) for tree in _running_trees(answer))
     reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
     ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
     while left := [each for each in trees if each not in ends]:
         with cluster.connect([node for _, node in left]) as clients:
             ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in left})
-        trees += _migrated_away(job, ends, reached)
+        trees |= dict.fromkeys(_migrated_away(job, ends, reached))
     silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     if silent:
         ended = dict.fromkeys(node for _, node in trees if node not in silent)

@@ -53,6 +53,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses, without_job_addresses
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
@@ -179,6 +180,11 @@ class ClusterExecutor(Executor):
             common.restore.whereabouts = json.dumps(
                 asdict(repository.cache_locations(node_requests[0].snapshot))
             )
+        if isinstance(node_requests[0], NodeRestoreRequest) and self._all_speak(GROUPS_PROTOCOL):
+            common.protocol = GROUPS_PROTOCOL
+            restores = cast("Sequence[NodeRestoreRequest]", node_requests)
+            common.restore.job_addresses = encode_job_addresses(restores[0])
+            node_requests = [without_job_addresses(one) for one in restores]
         begins = {
             m: to_wire(node_request, self.settings, gpu=gpu)
             for m, node_request in zip(participants, node_requests, strict=True)
@@ -190,6 +196,9 @@ class ClusterExecutor(Executor):
             {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)}, begins, broker
         )
         return self._transport
+
+    def _all_speak(self, protocol: int) -> bool:
+        return all(facts.protocol >= protocol for facts in self._facts.values())
 
     def refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
         """Raise if an agent's protocol is older than `wanted`.
@@ -257,7 +266,8 @@ class ClusterExecutor(Executor):
         self._transport.attach_inputs(inputs)
 
     def claims_in_groups(self, job: str) -> bool:
-        return all(facts.protocol >= GROUPS_PROTOCOL for facts in self.connect(job, self.nodes).values())
+        self.connect(job, self.nodes)
+        return self._all_speak(GROUPS_PROTOCOL)
 
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
         host = self.cluster.address(self.nodes[trees[0]]).rpartition(":")[0].strip("[]")

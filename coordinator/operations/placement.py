@@ -111,9 +111,6 @@ class Placement:
                 found.append([kind, address, port, now])
         return replace(self, redirects=found)
 
-    def addresses(self, tree: int) -> AddressMap:
-        return AddressMap(self.trees[tree].own, self.peers, self.endpoints)
-
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
     """Return a node for each tree, in the order of the trees. With fewer nodes than trees, consecutive trees
@@ -154,21 +151,17 @@ def place(
     for tree in placed:
         for address, now in tree.own.items():
             peers.setdefault(address, now)
-    endpoints = {}
+    ports: dict[str, dict[str, str]] = {}
     for tree, before in zip(placed, old, strict=True):
         for socket in before.sockets:
             host, _, port = socket["local"].rpartition(":")
             if host in tree.own and tree.own[host] != peers[host]:
-                endpoints[f"{host}:{port}"] = tree.own[host]
+                ports.setdefault(host, {})[port] = tree.own[host]
     # A connection that the last restore's table redirected still shows the dialled address.
     for address, then in (former or {}).items():
         if address not in peers and then in peers:
-            peers[address] = peers[then]
-            endpoints |= {
-                f"{address}:{endpoint.rpartition(':')[2]}": now
-                for endpoint, now in endpoints.items()
-                if endpoint.rpartition(":")[0] == then
-            }
+            peers[address], ports[address] = peers[then], ports.get(then, {})
+    endpoints = {f"{host}:{port}": now for host, moved in ports.items() for port, now in moved.items()}
     kept = {a for node in nodes for a in _all(interfaces[node]) | _all(management.get(node, {}))}
     # A redirection affects the whole node, which must still reach the old one by its management address.
     kept |= {a for tree in old for a in _all(tree.management)}.difference(*(t.hosts("remote") for t in old))
@@ -223,15 +216,18 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     with the same ends.
     """
     users: dict[tuple[str, str, str, str], list[int]] = {}
+    trees_on = Counter(tree.node for tree in placement.trees)
+    peers = AddressMap({}, placement.peers, placement.endpoints)
     for number, tree in enumerate(old):
-        table = placement.addresses(number)
         node = placement.trees[number].node
-        seen = set()
+        if trees_on[node] == 1:
+            continue
+        own, seen = AddressMap(placement.trees[number].own), set()
         for socket in tree.sockets:
             if socket["kind"] not in ("tcp", "udp"):
                 continue
             remote = socket["remote"] if socket["state"] != "listening" else ""
-            seen.add((node, socket["kind"], table.source_text(socket["local"]), table.target_text(remote)))
+            seen.add((node, socket["kind"], own.source_text(socket["local"]), peers.target_text(remote)))
         for key in seen:
             users.setdefault(key, []).append(number)
     return [

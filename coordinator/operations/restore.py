@@ -112,6 +112,7 @@ def _node_requests(
     taken = records_of(summary) or [summary.get("job")] * len(commit.nodes)
     records: list[JobRecordJson] = [record or {} for record in taken]
     new = placed.placement
+    redirects = new.redirect_table if new else {}
     if request.into:
         records = [
             {**record, **container_fields(target, record.get("labels", {}), new)}
@@ -132,7 +133,7 @@ def _node_requests(
             request.redirect_to,
             executor.settings.trust,
             plan_only,
-            AddressTables(new.trees[tree].own, new.peers, new.endpoints, new.redirect_table) if new else None,
+            AddressTables(new.trees[tree].own, new.peers, new.endpoints, redirects) if new else None,
             request.into[tree].placeholder if request.into else None,
         )
         for tree, node in enumerate(commit.nodes)

@@ -111,6 +111,8 @@ class DeadlineInputs:
     processes: int
     private_bytes: int
     connections: int = 0
+    file_bytes: int = 0
+    """For a restore: the size of the tree's stored files, which include the shared memory that criu reads."""
 
 
 def take_limits(
@@ -145,8 +147,11 @@ def collapse_limit(candidate_bytes: int) -> timedelta:
 
 
 def restore_limits(size: DeadlineInputs) -> RestoreLimits:
-    """Return the time limits of one tree's restore."""
+    """Return the time limits of one tree's restore. Private memory counts too, since criu's forks copy the
+    page tables of what was loaded into it.
+    """
     skeleton = 30 * _SECOND + _SECOND * size.processes / 20 + _CONNECTION * size.connections
+    skeleton += _SECOND * (size.private_bytes / (8 << 30) + size.file_bytes / (256 << 20))
     return RestoreLimits(skeleton=skeleton, go=GO)
 
 

@@ -82,6 +82,7 @@ def assess_loss(
     lost = [t for t, node in enumerate(job.nodes) if t not in own or own[t].state == "lost" or node in broken]
     if not lost and ends - {None, 0}:  # a restart or recovery has failed, or was cut off
         lost = [tree for tree, node in enumerate(job.nodes) if node in job.leaving]
+    awake = set(awake)
     return JobLoss(job, lost, [node for node in dict.fromkeys([*job.nodes, *others]) if node not in awake])
 
 

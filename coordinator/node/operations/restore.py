@@ -58,6 +58,7 @@ from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.snapshot.tuning.inherited import DEFAULT_SETTINGS
+from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
@@ -156,15 +157,16 @@ class RestoreParticipant(Participant):
             self._own = own
         self._log = log
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
+        files = sum(stream.size or 0 for stream in reader.streams.values())
+        pages = sum(int(s.extents["pages"].sum()) for s in reader.streams.values() if s.size is None)
+        size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, files)
         around = caller_context.current
         groups = (around.gid, *around.groups) if around else ()
         node = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
             name=self._context.name,
-            limits=deadlines.restore_limits(
-                DeadlineInputs(len(reader.metadata["processes"]), 0, connections)
-            ),
+            limits=deadlines.restore_limits(size),
             log=log,
             status=status,
             log_level=self._settings.criu_log_level,

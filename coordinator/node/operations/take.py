@@ -223,11 +223,14 @@ class TakeParticipant(Participant):
         self._upload = TreeUpload(node, self._writer, self._settings.threads, self._request.tree)
         container = node.container
         context.stage("pause")
+        record = self._record
+        if record and context.confer:  # the job's record has this table, which is as large as the job
+            record = replace(record, former_addresses={})
         result: PreflightResult = {
             "predicted": cast(PredictionJson, predicted.to_json()),
             "findings": [finding.to_json() for finding in self.report.findings],
             "processes": self.report.processes,
-            "record": cast(JobRecordJson, asdict(self._record)) if self._record else None,
+            "record": cast(JobRecordJson, asdict(record)) if record else None,
             "original": {  # a restore asks whether it still lives
                 "pid": self._root,
                 "starttime": self._root_start,

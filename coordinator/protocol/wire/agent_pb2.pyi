@@ -302,7 +302,7 @@ class Group(_message.Message):
     def __init__(self, trees: _Optional[_Iterable[int]] = ..., host: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class BeginRestore(_message.Message):
-    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts", "locations")
+    __slots__ = ("manifest", "manifest_size", "snapshot", "incarnation", "record", "own_addresses", "peer_addresses", "endpoints", "files", "redirect_to", "plan_only", "former_addresses", "trust", "into", "whereabouts", "locations", "job_addresses")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -347,6 +347,7 @@ class BeginRestore(_message.Message):
     INTO_FIELD_NUMBER: _ClassVar[int]
     WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
     LOCATIONS_FIELD_NUMBER: _ClassVar[int]
+    JOB_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     manifest: str
     manifest_size: int
     snapshot: str
@@ -363,7 +364,8 @@ class BeginRestore(_message.Message):
     into: Placeholder
     whereabouts: str
     locations: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ..., locations: _Optional[_Iterable[str]] = ...) -> None: ...
+    job_addresses: bytes
+    def __init__(self, manifest: _Optional[str] = ..., manifest_size: _Optional[int] = ..., snapshot: _Optional[str] = ..., incarnation: _Optional[int] = ..., record: _Optional[str] = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., files: _Optional[str] = ..., redirect_to: _Optional[str] = ..., plan_only: bool = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., trust: bool = ..., into: _Optional[_Union[Placeholder, _Mapping]] = ..., whereabouts: _Optional[str] = ..., locations: _Optional[_Iterable[str]] = ..., job_addresses: _Optional[bytes] = ...) -> None: ...
 
 class Placeholder(_message.Message):
     __slots__ = ("pid", "starttime", "tether")

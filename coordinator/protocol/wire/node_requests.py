@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.protocol.node_requests import (
 from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.protocol.wire.job_addresses import with_job_addresses
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -158,6 +159,11 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             begin.operation,
         )
     told = begin.restore
+    request = _restore_from_wire(begin, told)
+    return with_job_addresses(request, told.job_addresses) if told.job_addresses else request
+
+
+def _restore_from_wire(begin: wire.Begin, told: wire.BeginRestore) -> NodeRestoreRequest:
     return NodeRestoreRequest(
         begin.job,
         begin.tree,

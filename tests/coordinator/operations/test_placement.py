@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ipaddress
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -10,11 +12,17 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.operations.placement import (
     OldTree,
+    Placement,
     PlacementError,
     choose_nodes,
     participant_names,
     place,
 )
+from cw_snapshot.snapshot.network.addresses import AddressMap
+
+
+def addresses(placement: Placement, tree: int) -> AddressMap:
+    return AddressMap(placement.trees[tree].own, placement.peers, placement.endpoints)
 
 
 def node(number: int, nics: int = 1) -> dict[str, list[str]]:
@@ -65,7 +73,7 @@ def test_other_nodes() -> None:
     assert found.peers["10.0.0.2"] == "10.0.0.4"
     assert found.endpoints == {}
     assert found.former == found.peers
-    table = found.addresses(1)
+    table = addresses(found, 1)
     assert table.source_text("10.0.0.2:5000") == "10.0.0.4:5000"
     assert table.target_text("10.0.0.1:4000") == "10.0.0.3:4000"
 
@@ -73,8 +81,8 @@ def test_other_nodes() -> None:
 def test_a_swap_translates_nothing_later() -> None:
     """Each address means another node now: it can't mean its old one too."""
     found = place(PAIR, ["n2", "n1"], NODES)
-    assert found.addresses(0).source_text("10.0.0.1:4000") == "10.0.0.2:4000"
-    assert found.addresses(0).target_text("10.0.0.2:5000") == "10.0.0.1:5000"
+    assert addresses(found, 0).source_text("10.0.0.1:4000") == "10.0.0.2:4000"
+    assert addresses(found, 0).target_text("10.0.0.2:5000") == "10.0.0.1:5000"
     assert found.former == {}
 
 
@@ -98,29 +106,29 @@ def test_a_connection_to_a_remembered_address_is_rewritten_too() -> None:
         tree(4, ("10.0.0.4:7000", "10.0.0.1:29400")),
     )
     second = place(moved, ["n5", "n1"], NODES, first.former)
-    assert second.addresses(1).target_text("10.0.0.1:29400") == "10.0.0.5:29400"
-    assert second.addresses(0).target_text("10.0.0.4:7000") == "10.0.0.1:7000"
+    assert addresses(second, 1).target_text("10.0.0.1:29400") == "10.0.0.5:29400"
+    assert addresses(second, 0).target_text("10.0.0.4:7000") == "10.0.0.1:7000"
     together = place(moved, ["n5", "n5"], NODES, first.former)
     on_one = (
         tree(5, ("0.0.0.0:29400", ""), ("10.0.0.5:6000", "10.0.0.5:7000"), name="n5"),
         tree(5, ("10.0.0.5:7000", "10.0.0.5:6000"), ("10.0.0.5:8000", "10.0.0.2:7000"), name="n5"),
     )
     parted = place(on_one, ["n3", "n4"], NODES, together.former)
-    assert parted.addresses(1).target_text("10.0.0.2:7000") == "10.0.0.4:7000"
+    assert addresses(parted, 1).target_text("10.0.0.2:7000") == "10.0.0.4:7000"
 
 
 def test_two_trees_on_one_node_and_parted_again() -> None:
     together = place(PAIR, ["n3", "n3"], NODES)
-    assert together.addresses(0).target_text("10.0.0.2:5000") == "10.0.0.3:5000"
+    assert addresses(together, 0).target_text("10.0.0.2:5000") == "10.0.0.3:5000"
     on_one = (
         tree(3, ("0.0.0.0:29400", ""), ("10.0.0.3:4000", "10.0.0.3:5000"), name="n3"),
         tree(3, ("10.0.0.3:5000", "10.0.0.3:4000"), name="n3"),
     )
     parted = place(on_one, ["n4", "n5"], NODES)
-    assert parted.addresses(0).source_text("10.0.0.3:4000") == "10.0.0.4:4000"
-    assert parted.addresses(0).target_text("10.0.0.3:5000") == "10.0.0.5:5000"
-    assert parted.addresses(1).source_text("10.0.0.3:5000") == "10.0.0.5:5000"
-    assert parted.addresses(1).target_text("10.0.0.3:4000") == "10.0.0.4:4000"
+    assert addresses(parted, 0).source_text("10.0.0.3:4000") == "10.0.0.4:4000"
+    assert addresses(parted, 0).target_text("10.0.0.3:5000") == "10.0.0.5:5000"
+    assert addresses(parted, 1).source_text("10.0.0.3:5000") == "10.0.0.5:5000"
+    assert addresses(parted, 1).target_text("10.0.0.3:4000") == "10.0.0.4:4000"
     assert parted.former["10.0.0.3"] == "10.0.0.4"
 
 
@@ -164,3 +172,15 @@ def test_management_addresses_are_redirected_only_if_the_job_dials_them(far: str
     with pytest.raises(PlacementError) as refused:
         place([old], ["n3"], NODES)
     assert "it uses 10.9.0.1" in refused.value.evidence[0]
+
+
+@pytest.mark.parametrize("trees_a_node", [1, 2])
+def test_addresses_parsed_for_each_tree_do_not_depend_on_their_number(trees_a_node: int) -> None:
+    def parsed_for_each(count: int) -> float:
+        old = [tree(n, (f"10.0.0.{n}:{4000 + n}", "10.0.0.1:29400")) for n in range(1, count + 1)]
+        new = {f"m{n}": node(101 + n) for n in range(count // trees_a_node)}
+        with mock.patch.object(ipaddress, "ip_address", wraps=ipaddress.ip_address) as parse:
+            place(old, choose_nodes(count, list(new)), new)
+        return parse.call_count / count
+
+    assert parsed_for_each(100) == parsed_for_each(10)

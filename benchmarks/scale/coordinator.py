@@ -1,0 +1,160 @@
+"""What a take, a restore and `ps` cost the coordinator, and what a claim costs a group's first tree.
+
+The coordinator is real, from its request to the commit. The agents are simulated in other processes, and all
+report the same stored tree. Each node has 8 NICs with two addresses, and a restore moves to other nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.barrier import agents
+from benchmarks.barrier_agents import SimulatedAgents
+from benchmarks.report import Row
+from benchmarks.scale.costs import Cost, growth, measured
+from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
+from cw_snapshot.coordinator.claims.member import GroupMember
+from cw_snapshot.coordinator.cluster.jobs import current_tree_states
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.node_requests import GroupRequest
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.metadata.describe import SCHEMA
+from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.chunk_ids import ID_BYTES
+from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.write.claimed_chunks import ClaimedChunks
+from cw_snapshot.storage.write.writer import TreeWriter
+
+JOB = "bench"
+CHUNKS = 5000
+"""Of the smaller tree; a real one of 0.6 GB has as many."""
+_CLAIM = 64
+"""The chunks in one claim."""
+_GROUP = GroupRequest(tuple(range(GROUP_SIZE)), "127.0.0.1", bytes(32))
+_METADATA = {
+    "schema": SCHEMA,
+    "platform": {"node": "n1", "kernel": "6.1", "machine": "x86_64", "instructions": [], "criu": "4.1"},
+    "root": 1,
+    "shell_job": False,
+    "stopped_before": [],
+    "processes": [{"pid": 1}],
+    "files": [],
+    "directories": [],
+    "sockets": [{"kind": "tcp", "state": "listening", "local": "0.0.0.0:29400", "remote": ""}],
+    "stdio": {},
+}
+
+
+@dataclass(frozen=True)
+class _SinglePages:
+    """Pages that differ and have gaps between them, so that each becomes a chunk."""
+
+    count: int
+
+    def runs(self) -> Sequence[tuple[int, int]]:
+        return [(2 * PAGE_SIZE * page, PAGE_SIZE) for page in range(self.count)]
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        np.frombuffer(buffer, np.uint64)[:] = start + 1
+
+    def finish(self) -> None:
+        pass
+
+
+def _results(repository: Repository, chunks: int) -> dict[str, dict[str, Any]]:
+    """Store a tree, and return what an agent reports in each phase of its take."""
+    with TreeWriter(repository, ClaimedChunks(), threads=1, memory=128 << 20) as writer:
+        writer.add_stream("pages/1", _SinglePages(chunks), "1")
+        ref = asdict(writer.finish(_METADATA))
+    pages = {"manifest": ref.pop("digest"), **ref, "stats": asdict(writer.stats), "packs_exist": True}
+    return {
+        Phase.OPEN: {"findings": [], "processes": 1, "record": {"id": JOB, "command": ["train"]}},
+        Phase.GO: {"times": {"went": 0.1}},
+        Phase.PAGES: {**pages, "sample": os.urandom(64).hex()},
+    }
+
+
+def operations(nodes: int, chunks: int, *, reports: int = 0, old_agents: bool = False) -> dict[str, Cost]:
+    """Take, list and restore a job of so many nodes, with so many chunks each. Return the costs by command.
+
+    :param reports: how often each node reports its progress: the seconds that storing or restoring lasts.
+    :param old_agents: they send their claims to the coordinator.
+    """
+    raise_descriptor_limit()
+    with tempfile.TemporaryDirectory(prefix="cw-bench-") as made:
+        folder = Path(made)
+        repository = Repository.init(DirectoryBackend(folder / "repository", create=True))
+        behaviour = SimulatedAgents(_results(repository, chunks), chunks, reports, old_agents)
+        settings, store = Settings(folder / "state", str(folder / "repository")), JobRecords(folder / "state")
+        with agents(nodes, behaviour) as (cluster, traffic):
+            names, costs = list(cluster.nodes), {}
+            store.cluster.save(job := ClusterJob(JOB, 0, names, ["train"], "2026-01-01T00:00:00+00:00"))
+
+            def run(command: str, work: Callable[[ClusterExecutor], Any]) -> Any:
+                with measured(f"coordinator: {command}", "node", nodes) as costs[command]:
+                    result = work(ClusterExecutor(store, settings, names, cluster))
+                costs[command].requests, costs[command].transferred = traffic()
+                return result
+
+            taken = run("take", lambda executor: take(TakeRequest(JOB), executor, repository, NoProgress()))
+            run("ps", lambda _: current_tree_states(store.cluster, job, cluster))
+            request = RestoreRequest(SnapshotRef(JOB, taken.snapshot))
+            run("restore", lambda executor: restore(request, executor, repository, NoProgress()))
+    return costs
+
+
+def _claim(port: int, chunks: int) -> None:
+    """Claim new chunks as each of a group's other trees."""
+    for tree in _GROUP.trees[1:]:
+        with closing(GroupMember(_GROUP, tree)) as member:
+            member.connect(port)
+            member.wait_until_connected()
+            for _ in range(chunks // (GROUP_SIZE - 1) // _CLAIM):
+                ids = os.urandom(_CLAIM * ID_BYTES)
+                member.claim([ids[at : at + ID_BYTES] for at in range(0, len(ids), ID_BYTES)])
+            assert not member.trouble, member.trouble
+
+
+def _first_tree(chunks: int, others: ProcessPoolExecutor) -> Cost:
+    with closing(GroupMember(_GROUP, 0)) as first, measured("a group's first tree", "claim", chunks) as cost:
+        others.submit(_claim, first.port, chunks).result()
+    return cost
+
+
+def measure(quick: bool) -> list[Cost | Row]:
+    nodes, claims, reports = (8, 20_000, 20) if quick else (128, 200_000, 60)
+    operations(2, 1)  # for the imports
+    base, wide = operations(nodes, CHUNKS), operations(10 * nodes, CHUNKS)
+    large, slow = operations(nodes, 10 * CHUNKS), operations(nodes, CHUNKS, reports=reports)
+    found: list[Cost | Row] = [*base.values(), *wide.values()]
+    for name, costs, most in (("bytes", large, 1.1), ("nodes", wide, 1.3)):
+        for command in ("take", "restore"):
+            small, big = base[command], costs[command]
+            row = f"coordinator_{command}_{{}}_10x_{name}"
+            cpu = (1e3 * cost.cpu / cost.count for cost in (small, big))
+            memory = (cost.memory / cost.count / 1024 for cost in (small, big))
+            found.append(growth(row.format("cpu"), *cpu, unit="ms/node", most=most))
+            found.append(growth(row.format("memory"), *memory, unit="KiB/node", most=most))
+    each_report = (slow["take"].cpu - base["take"].cpu) / (nodes * reports)
+    found.append(Row("coordinator_progress", 1e6 * each_report, "µs/node/s"))
+    with ProcessPoolExecutor(1, get_context("spawn")) as others:
+        return [*found, *(_first_tree(count, others) for count in (claims, 10 * claims))]

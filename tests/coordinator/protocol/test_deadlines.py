@@ -1,0 +1,30 @@
+"""Time limits follow the sizes, and what the user allows."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+
+SECOND = timedelta(seconds=1)
+
+
+@pytest.mark.parametrize("stop", [False, True])
+def test_the_dump_may_use_the_whole_pause(stop: bool) -> None:
+    pause = deadlines.pause(900 * SECOND, stop=stop)
+    assert deadlines.take_limits(DeadlineInputs(1, 0), pause, stop=stop).skeleton == 900 * SECOND
+
+
+def test_the_default_pause_has_room_for_the_barrier() -> None:
+    """It was measured at 0.85 ms a node."""
+    assert deadlines.pause_for_trees(8) == timedelta()
+    assert deadlines.pause_for_trees(2048) > 2 * 2048 * 0.00085 * SECOND
+
+
+def test_a_large_restore_gets_more_time_within_the_others_patience() -> None:
+    small = deadlines.restore_limits(DeadlineInputs(100, 0)).skeleton
+    large = deadlines.restore_limits(DeadlineInputs(100, 640 * 10**9, 16_000, 16 << 30)).skeleton
+    assert small + 120 * SECOND < large < deadlines.HOLD
