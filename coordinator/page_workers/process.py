@@ -17,6 +17,7 @@ from typing import Self, TypeVar, cast
 
 from cw_snapshot.coordinator.page_workers.messages import Assignment, TaskDone, TaskFailed, WorkerTask
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.errors import CwError, ExitCode
 
 T = TypeVar("T")
 
@@ -30,6 +31,17 @@ _DEFAULT_SIZE = 2 << 30
 """Starting a worker costs up to a second of CPU time, which is about what storing half of this costs."""
 _PROGRAM = ("-I", "-m", "cw_snapshot.coordinator.page_workers.main")
 _EXIT_SECONDS = 1.0
+
+
+class PageWorkerDiedError(CwError):
+    """The worker process for {stream} (pid {pid}) {how}.
+
+    Fix: if the kernel's log shows that it ran out of memory, lower `--limit-memory`. Otherwise try again;
+    the setting `page_worker_size: 0` does without such processes.
+    """
+
+    code = "page-worker-died"
+    exit_code = ExitCode.ABORTED
 
 
 def needs_worker(nbytes: int, settings: Settings) -> bool:
@@ -70,7 +82,7 @@ class PageWorker:
 
         :param handle: gets each of the task's messages, and returns the answer; None if it expects none.
         :param check: called often; raises if the work is no longer needed.
-        :raises ChildProcessError: the worker has ended without a result.
+        :raises PageWorkerDiedError: the worker has ended without a result.
         """
         self._send(Assignment(task, {k: v for k, v in os.environ.items() if k.startswith("AWS_")}))
         while True:
@@ -100,10 +112,10 @@ class PageWorker:
         with suppress(OSError):  # it has ended, and reading tells why
             self._connection.send(message)
 
-    def _death(self) -> ChildProcessError:
+    def _death(self) -> PageWorkerDiedError:
         how = "stopped answering"
         with suppress(subprocess.TimeoutExpired):
             status = self._process.wait(_EXIT_SECONDS)
             killed = f"was killed by signal {-status} ({signal.strsignal(-status)})" if status < 0 else ""
             how = killed or f"exited with status {status}"
-        return ChildProcessError(f"the worker process for {self._stream} (pid {self._process.pid}) {how}")
+        return PageWorkerDiedError(stream=self._stream, pid=self._process.pid, how=how)
