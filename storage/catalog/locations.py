@@ -19,7 +19,6 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
-from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
 
@@ -69,6 +68,12 @@ class ChunkSearch:
         their ids.
         """
         self._heads = manifest.chunks[self.missing, 0]
+        self._index: ChunkIndex | None = None
+        """The index of `packs`, if the search has happened to build it."""
+
+    def index(self) -> ChunkIndex:
+        """Return the index of the packs found so far."""
+        return ChunkIndex(self.packs.values()) if self._index is None else self._index
 
     def in_locations(self, ref: ManifestRef) -> None:
         """Search the tree's own locations, and then those of its group until nothing is missing. Locations
@@ -101,7 +106,8 @@ class ChunkSearch:
     def _add(self, packs: Sequence[IndexedPack]) -> None:
         packs = existing_packs(self._repository.backend, packs)
         if packs:
+            index = ChunkIndex(packs)
+            self._index = None if self.packs else index
             self.packs.update((pack.digest, pack) for pack in packs)
-            ids: Ids = self._manifest.chunks[self.missing]
-            left = ChunkIndex(packs).find(ids) < 0
+            left = index.find(self._manifest.chunks[self.missing]) < 0
             self.missing, self._heads = self.missing[left], self._heads[left]

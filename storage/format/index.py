@@ -181,7 +181,6 @@ class ChunkIndex:
         loaded: float = -math.inf,
         *,
         complete: bool = False,
-        wider: Callable[[], ChunkIndex] | None = None,
     ) -> None:
         """Build the table of where each chunk is stored, from `packs` and their lists of chunks.
 
@@ -190,8 +189,6 @@ class ChunkIndex:
         :param loaded: when reading the stored index began, in seconds since boot; by default, long ago. The
             older that is, the more a take must check again before it commits.
         :param complete: the repository has no other packs, so a chunk that is missing here does not exist.
-        :param wider: if `packs` are only those of one tree, a function that returns the whole repository's
-            index, in which a damaged chunk may have another copy.
         :raises IndexDamagedError: the chunk ids collide too often to be real hashes.
         """
         # Live packs come first, and the sort is stable: of several copies of a chunk the most
@@ -203,7 +200,10 @@ class ChunkIndex:
         self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
         self.loaded = loaded
         self.complete = complete
-        self.wider = wider
+        self.wider: Callable[[], ChunkIndex] | None = None
+        """For an index of only one tree's packs, its reader sets this to a function that returns the whole
+        repository's index, in which a damaged chunk may have another copy.
+        """
         self._first_lost = sum(digest not in lost for digest in self.packs)
         self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 

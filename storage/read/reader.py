@@ -276,7 +276,9 @@ class TreeReader:
         search.in_index()
         if len(search.missing):
             return self._whole_index()
-        return ChunkIndex(search.packs.values(), wider=self._whole_index)
+        index = search.index()
+        index.wider = self._whole_index
+        return index
 
     def _whole_index(self) -> ChunkIndex:
         with self._index_lock:

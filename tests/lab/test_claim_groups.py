@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from typing import Any
@@ -48,7 +49,10 @@ def take_replicas(engine: Engine, lab: Lab, nodes: list[str]) -> Any:
     eventually("all are ready", lambda: len(list(engine.folder.glob("ready.*"))) == len(nodes), 120)
     take = [sys.executable, "-c", WITHOUT_CLAIMS, "take", "same", "--stop", "--json"]
     taken = json.loads(subprocess.check_output(take, env=engine.environment))
+    shutil.rmtree(engine.repository / "index")  # the groups' locations suffice, for the next take too
     engine.ok("restore", taken["snapshot"], *where)
+    again = engine.ok("take", "same", "--json").json
+    assert again["pages"]["known_bytes"] > 0.9 * REPLICA_BYTES * len(nodes)
     (engine.folder / "report").touch()
     eventually("all report", lambda: len(list(engine.folder.glob("digest.*"))) == len(nodes), 120)
     assert len({path.readlink() for path in engine.folder.glob("digest.*")}) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -45,6 +46,11 @@ def test_a_flipped_bit_in_the_index(engine: Engine) -> None:
     path = flip(engine, "index")
     assert engine.run("verify", snapshot).code == 7
     done = engine.run("restore", snapshot)
+    assert done.code == 0, done.err
+    assert path.name not in done.err, "a restore does not read it"
+    assert engine.take("counter", "--stop")["pages"]["known_bytes"]
+    shutil.rmtree(engine.repository / "locations")
+    done = engine.run("restore", snapshot, "--files", "keep")
     assert done.code == 0, done.err
     assert path.name in done.err
     engine.stop("counter")

@@ -112,8 +112,8 @@ def test_dead_after_any_write(repository: Repository, backend: MemoryBackend, la
         made = [take(over(repository, FaultyBackend(backend, before=die)), stream)]
     except Dead:
         made = []
-    assert bool(made) == (last >= 12), (
-        "four packs, interim index and its deletion, index, manifest, three of the probe, commit"
+    assert bool(made) == (last >= 13), (
+        "four packs, interim index and its deletion, index, locations, manifest, three of the probe, commit"
     )
     assert repository.list_snapshots() == sorted(commit.ref for commit in [first, *made])
     again = take(Repository.open(backend), stream)

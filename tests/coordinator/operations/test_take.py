@@ -6,18 +6,24 @@ import json
 import os
 import signal
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from cw_snapshot.coordinator.node.operations.take import TakeParticipant
-from cw_snapshot.coordinator.node.operations.take_errors import JobEndedError, TakeAbortedError
+from cw_snapshot.coordinator.node.operations.take_errors import (
+    CommitTooLargeError,
+    JobEndedError,
+    TakeAbortedError,
+)
 from cw_snapshot.coordinator.operations import local_executor
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
-from cw_snapshot.coordinator.operations.take import take
+from cw_snapshot.coordinator.operations.take import _previous_snapshot, take
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record
 from cw_snapshot.coordinator.settings import Settings
@@ -28,6 +34,8 @@ from cw_snapshot.snapshot.guard import JobHarmedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import LaunchedTree
 from cw_snapshot.snapshot.timing import PauseTimes
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
 
 
 class Node:
@@ -139,6 +147,28 @@ def test_a_job_that_ended_while_it_was_looked_at(tmp_path: Path, monkeypatch: py
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         with pytest.raises(JobEndedError):
             take_of(process.pid, tmp_path)
+
+
+def test_a_commit_that_can_t_fit_is_refused_before_the_pause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TakeParticipant, "_open", lambda _: {"record": {"labels": {"a": "x" * (16 << 20)}}})
+    monkeypatch.setattr(TakeParticipant, "_stop_tree", lambda _: pytest.fail("the job was stopped"))
+    with pytest.raises(CommitTooLargeError):
+        take_of(os.getpid(), tmp_path)
+
+
+@pytest.mark.parametrize(("incarnation", "wanted"), [(1, 2), (2, 1)], ids=["taken since", "just restored"])
+def test_the_snapshot_to_deduplicate_against(tmp_path: Path, incarnation: int, wanted: int) -> None:
+    repository = Repository.init(open_backend(tmp_path, create=True))
+    days = {
+        day: repository.commit(
+            job="job", incarnation=day - 1, nodes=(), now=datetime(2020, 1, day, tzinfo=UTC)
+        )
+        for day in (1, 2)
+    }
+    executor = SimpleNamespace(origin=lambda _: (incarnation, days[1].snapshot))
+    assert _previous_snapshot(TakeRequest("job", 0), executor, repository) == days[wanted]
 
 
 class Interrupting:
