@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
@@ -16,12 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.protocol import lease_renewals
+from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
 from cw_snapshot.coordinator.protocol.messages.topics import LeaseAnswer, LeaseQuestion
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.errors import CwError
 
+_log = logging.getLogger(__name__)
 _SCHEMA = "cw-snapshot/lease-book/1"
 _FORGET_SECONDS = 7 * 86400
 
@@ -53,28 +56,50 @@ class LeaseWitness:
         self._lock = threading.Lock()
         self._jobs: dict[str, _WitnessedJob] = {}
         self._swept = lease_renewals.now()
+        self._warned: set[str] = set()
         for path in self._folder.glob("*.json"):
             try:
                 self._find(path.stem)
             except StateDamagedError as error:
-                logging.getLogger(__name__).warning("warning: %s", error.message)
+                _log.warning("warning: %s", error.message)
 
-    def renew(self, datagram: bytes) -> bytes | None:
-        """Handle a lease guard's UDP request to renew its lease. Return the signed datagram that grants it,
-        or None to refuse.
+    def renew(self, datagrams: Sequence[bytes]) -> list[bytes | None]:
+        """Handle lease guards' UDP requests to renew their leases. Return for each the signed datagram that
+        grants it, or None to refuse.
+
+        A new guard must be on disk before it gets a grant. All new guards of a job share one write, since the
+        file lists every guard, and those of thousands of nodes start together.
         """
         with self._lock:
-            asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
-            if asked is None or asked.witness != self._node:
-                return None
-            job = self._jobs[asked.job]
-            state = job.book.grant(asked.serial, asked.guard, asked.tree, asked.node)
-            if state is None or asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
-                return None
-            self._save(asked.job, job, state)
-            job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
+            requests = [self._verify(datagram) for datagram in datagrams]
+            states: dict[str, LeaseState] = {}
+            for asked in filter(None, requests):
+                state = states.get(asked.job, self._jobs[asked.job].book)
+                states[asked.job] = state.grant(asked.serial, asked.guard, asked.tree, asked.node) or state
+            for name, state in states.items():
+                try:
+                    self._save(name, self._jobs[name], state)
+                except (OSError, CwError) as error:  # the guards that are on disk still get their grants
+                    if name not in self._warned:
+                        self._warned.add(name)
+                        _log.warning("warning: new guards of job %s get no lease: %s", name, error)
+            grants = [self._grant(asked) if asked else None for asked in requests]
             self._sweep()
-            return asked.signed(lease_renewals.GRANT, state.leases[-1].key)
+            return grants
+
+    def _verify(self, datagram: bytes) -> Renewal | None:
+        asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
+        return asked if asked and asked.witness == self._node else None
+
+    def _grant(self, asked: Renewal) -> bytes | None:
+        """Return the grant of a request, if the state that is on disk allows it without a change."""
+        job = self._jobs[asked.job]
+        if job.book.grant(asked.serial, asked.guard, asked.tree, asked.node) is not job.book:
+            return None
+        if asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
+            return None
+        job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
+        return asked.signed(lease_renewals.GRANT, job.book.leases[-1].key)
 
     def answer(self, question: LeaseQuestion) -> LeaseAnswer:
         """Return this witness's state of a job's leases, after making the change that the coordinator asks

@@ -11,9 +11,10 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
@@ -25,6 +26,13 @@ from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.snapshot.network import routes
 
 _ROUND_SECONDS = 2.0
+_MOST_DATAGRAMS = 4096
+"""How many waiting datagrams are answered together."""
+_RECEIVE_BUFFER = 4 << 20
+"""Bytes of the UDP socket's buffer, in which the requests of thousands of lease guards wait while the witness
+writes its file. The default holds about 200.
+"""
+_SO_RCVBUFFORCE = 33
 _log = logging.getLogger(__name__)
 
 
@@ -35,7 +43,11 @@ class MigrationWatchdog:
     :param renew: answers lease guards' requests for renewal, which use the same UDP port.
     """
 
-    def __init__(self, state_dir: Path, renew: Callable[[bytes], bytes | None] = lambda _: None) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        renew: Callable[[Sequence[bytes]], Sequence[bytes | None]] = lambda asked: [None] * len(asked),
+    ) -> None:
         self._renew = renew
         self._state_dir = state_dir
         self._decisions = DecisionLog(state_dir)
@@ -52,6 +64,8 @@ class MigrationWatchdog:
         try:
             link, resolved = migration_outcome.datagram_socket(address)
             link.bind(resolved)
+            with suppress(OSError):  # only root may exceed net.core.rmem_max
+                link.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         except OSError as error:
             self._warn_once(
                 f"warning: can't answer questions about migrations and leases on UDP {address}: {error}"
@@ -93,21 +107,38 @@ class MigrationWatchdog:
         return [path for name in names for folder in folders if (path := folder / name).exists()]
 
     def _answer(self, link: socket.socket) -> None:
-        decisions = self._decisions
         while True:
-            try:
-                question, asker = link.recvfrom(lease_renewals.MAX_BYTES)
+            with self._warning_of_errors():
+                self.answer_waiting(link)
+
+    def answer_waiting(self, link: socket.socket) -> None:
+        """Wait for a datagram, and answer it together with all others that have arrived."""
+        renewals: list[tuple[bytes, Any]] = []
+        with suppress(BlockingIOError):
+            for count in range(_MOST_DATAGRAMS):
+                question, asker = link.recvfrom(lease_renewals.MAX_BYTES, socket.MSG_DONTWAIT if count else 0)
                 if question.startswith(lease_renewals.ASK):
-                    reply = self._renew(question)
-                else:
-                    question = question[: migration_outcome.MAX_BYTES]
-                    reply = migration_outcome.answer_datagram(
-                        question, decisions.key, lambda op: decisions.write(op, MigrationOutcome.ENDED)
-                    )
-                if reply:
-                    link.sendto(reply, asker)
-            except Exception as error:
-                self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
+                    renewals.append((question, asker))
+                    continue
+                with self._warning_of_errors():
+                    if reply := migration_outcome.answer_datagram(
+                        question[: migration_outcome.MAX_BYTES],
+                        self._decisions.key,
+                        lambda op: self._decisions.write(op, MigrationOutcome.ENDED),
+                    ):
+                        link.sendto(reply, asker)
+        grants = self._renew([question for question, _ in renewals])
+        for grant, (_, asker) in zip(grants, renewals, strict=True):
+            if grant:
+                with self._warning_of_errors():
+                    link.sendto(grant, asker)
+
+    @contextmanager
+    def _warning_of_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
         while True:

@@ -98,7 +98,7 @@ class World:
 
     def renew(self, guard: Guard, patience: float) -> None:
         def arrive(name: str, datagram: bytes) -> None:
-            if reply := self.at(name).renew(datagram):
+            if reply := self.at(name).renew([datagram])[0]:
                 self.send(name, partial(self.granted, guard, reply))
 
         if self.time < max(guard.dies, patience):
