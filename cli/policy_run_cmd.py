@@ -88,7 +88,13 @@ def run_command(
 
     deps = RunnerDeps(
         find_jobs=partial(
-            running_jobs, settings, ends=ends, pods=PodTracker(), takes=takes, over=shared.over
+            running_jobs,
+            settings,
+            ends=ends,
+            pods=PodTracker(),
+            takes=takes,
+            over=shared.over,
+            seen_running=healer.sees_running,
         ),
         executor=work_for,
         state_store=StateStore(settings.state_dir, boot_id()),

@@ -142,11 +142,16 @@ class Cluster:
         return self.nodes[node]
 
     @contextmanager
-    def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
-        """Open a client for the agent of each of these nodes, and close them afterwards."""
+    def connect(
+        self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
+    ) -> Iterator[dict[str, AgentClient]]:
+        """Open a client for the agent of each of these nodes, and close them afterwards.
+
+        :param options: gRPC options that replace the usual ones.
+        """
         addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
         credentials = self.identity.client()
-        clients = {node: AgentClient(node, address, credentials) for node, address in addresses.items()}
+        clients = {node: AgentClient(node, at, credentials, options) for node, at in addresses.items()}
         try:
             yield clients
         finally:
@@ -156,15 +161,21 @@ class Cluster:
 class AgentClient:
     """Calls the agent of one node over gRPC."""
 
-    def __init__(self, node: str, address: str, credentials: grpc.ChannelCredentials) -> None:
+    def __init__(
+        self,
+        node: str,
+        address: str,
+        credentials: grpc.ChannelCredentials,
+        options: Sequence[tuple[str, int]] = (),
+    ) -> None:
         self.node = node
         self.address = address
         self.metadata = ((service.WHO, json.dumps(origin() | identify_requester())),)
         # The certificate must be this node's, not just any from the same authority.
         name = ("grpc.ssl_target_name_override", node)
         # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
-        options = [*service.KEEPALIVE, name, ("grpc.enable_http_proxy", 0)]
-        self.channel = wait_for(_channel(address, credentials, options))
+        chosen = dict([*service.KEEPALIVE, *options, ("grpc.enable_http_proxy", 0)])
+        self.channel = wait_for(_channel(address, credentials, [*chosen.items(), name]))
 
     def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT) -> wire.NodeFacts:
         """Ask for the node's cw-snapshot version, network interfaces and running jobs.

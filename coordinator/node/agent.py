@@ -9,6 +9,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
@@ -70,6 +71,8 @@ CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
 """Who made the gRPC call that this thread is answering: the client's address, and the user for whom
 it acts.
 """
+_WATCH_INTERVAL = timedelta(seconds=0.25)
+"""How often an agent looks at the record of a tree that a policy runner watches."""
 _USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
 """Limits for users other than root: the longest wait of `stop` before SIGKILL, and the most bytes that `logs
 --tail` searches. Their calls must not occupy an agent's thread for long.
@@ -228,6 +231,22 @@ class Agent:
             return _job_facts(self._store(request.tree).find(request.job))
         except JobNotFoundError:
             return wire.JobFacts(state=wire.JobFacts.UNKNOWN)
+
+    def watch(self, request: wire.JobQuery, context: grpc.ServicerContext) -> Iterator[wire.JobFacts]:
+        """Send a tree's state now, whenever it changes, and after each `service.WATCH_REPEAT`, until the
+        caller hangs up.
+        """
+        sent, due = None, 0.0
+        try:
+            CALLER.set(caller := self.authenticate("watch", context))
+            with self.calls.counting("watch", caller):
+                while context.is_active():
+                    if (facts := self.job(request)) != sent or time.monotonic() >= due:
+                        sent, due = facts, time.monotonic() + service.WATCH_REPEAT.total_seconds()
+                        yield facts
+                    time.sleep(_WATCH_INTERVAL.total_seconds())
+        except Exception as error:
+            _fail_call(context, error)
 
     def log(self, request: wire.LogQuery) -> wire.LogBlock:
         tail = request.tail_lines if request.HasField("tail_lines") else None

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
 )
 from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.settings import Settings
 
 _POLL_INTERVAL = timedelta(seconds=0.5)
@@ -60,6 +61,11 @@ class Healer:
             if supervisor and supervisor.healed and supervisor.healed[0] == job.incarnation
             else None
         )
+
+    def sees_running(self, job: ClusterJob) -> bool:
+        """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
+        supervisor = self._shared.supervisors.get(job.id)
+        return supervisor is not None and supervisor.checker.is_watched(job)
 
     def defers_takes(self, job: str) -> bool:
         return job in self._shared.supervisors and self._shared.supervisors[job].defers_takes
@@ -144,9 +150,10 @@ class Healer:
         return supervisor
 
     async def _supervise(self, supervisor: JobSupervisor) -> None:
-        recovery = AutoRecovery(supervisor)
+        recovery, changed = AutoRecovery(supervisor), asyncio.Event()
+        supervisor.checker.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
         await asyncio.gather(
-            _repeat(supervisor, recovery.poll, "node loss"),
+            _repeat(supervisor, recovery.poll, "node loss", changed),
             _repeat(supervisor, recovery.arm_lease, "lease"),
             _repeat(supervisor, AutoMigration(supervisor).poll, "sick node"),
             _repeat(supervisor, partial(_send_events, supervisor)),
@@ -158,15 +165,22 @@ class Healer:
         self._left = {*(self._left or ()), supervisor.job}
 
 
-async def _repeat(supervisor: JobSupervisor, step: Callable[[], Awaitable[None]], why: str = "") -> None:
+async def _repeat(
+    supervisor: JobSupervisor,
+    step: Callable[[], Awaitable[None]],
+    why: str = "",
+    wake: asyncio.Event | None = None,
+) -> None:
     """Call the function `step` repeatedly while the job is watched for recovery or migration, and log its
     errors.
 
     :param why: the cause, such as "node loss", that hooks and the webhook are told when `step` fails; if
         empty, they are not told.
+    :param wake: ends the wait between two calls.
     """
-    failed_at = supervisor.ticks
+    failed_at, wake = supervisor.ticks, wake or asyncio.Event()
     while supervisor.open:
+        wake.clear()
         try:
             await step()
         except Exception as error:  # not even a defect may end the watch
@@ -179,7 +193,8 @@ async def _repeat(supervisor: JobSupervisor, step: Callable[[], Awaitable[None]]
             if new and why and (supervisor.whole or supervisor.state.watched is not None):
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
-        await asyncio.sleep(_POLL_INTERVAL.total_seconds())
+        with suppress(TimeoutError):
+            await asyncio.wait_for(wake.wait(), _POLL_INTERVAL.total_seconds())
 
 
 async def _send_events(supervisor: JobSupervisor) -> None:

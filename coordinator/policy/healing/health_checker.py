@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -14,6 +14,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
@@ -84,6 +85,11 @@ class HealthChecker:
         self._jobs = ClusterJobStore(settings.state_dir)
         self._open = ExitStack()
         self._clients: dict[str, AgentClient] = {}
+        self._states: dict[int, wire.JobFacts] = {}
+        """The state of each tree at the last poll."""
+        self._trees: TreeWatch | None = None
+        self.on_change: Callable[[], object] = lambda: None
+        """Called, on another thread, when `liveness` may have news about a job that was whole."""
         self._watch: tuple[object, StragglerMonitor] | None = None
         self._has_gpus = False
         """Whether the job's nodes have GPUs. If so, a node whose GPUs can't be queried through NVIDIA's
@@ -102,15 +108,22 @@ class HealthChecker:
         return self._jobs.is_changing(job)
 
     def close(self) -> None:
+        if self._trees:
+            self._trees.close()
+        self._trees = None
+        self._stop_polling()
+
+    def _stop_polling(self) -> None:
         self._clients = {}
         self._open.close()
 
     def liveness(self, job: ClusterJob) -> Liveness:
         """Find out whether the job runs, has ended or has lost nodes.
 
-        While all its trees run, this costs one call for each, on connections that stay open.
+        While all its trees run, this asks no agent: they report changes. If one is too old for that, it costs
+        one call for each tree, on connections that stay open.
         """
-        if self._clients.keys() == set(job.nodes) and self._poll_trees(job, _FAST_POLL_TIMEOUT).whole:
+        if self._is_still_whole(job):
             if job.leaving:
                 self._jobs.clear_leaving(job)
             return Liveness(whole=True)
@@ -119,11 +132,27 @@ class HealthChecker:
         if lost := lost_nodes(self._jobs, job, cluster):
             return Liveness(ended=True) if self._stopped_by_take(job) else Liveness(lost=lost)
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
-        if not (found := self._poll_trees(job, deadlines.SILENCE)).whole:
-            self.close()
-            if job.stop_asked:  # its nodes may be gone
-                return Liveness(ended=True)
-        return found
+        if (found := self._poll_trees(job, deadlines.SILENCE)).whole:
+            self._trees = TreeWatch(job, cluster, self._states, self.on_change)
+            return found
+        self.close()
+        return Liveness(ended=True) if job.stop_asked else found  # its nodes may be gone
+
+    def is_watched(self, job: ClusterJob) -> bool:
+        """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
+        watch = self._trees
+        if watch is None or watch.changed or not (watch.complete and watch.covers(job)):
+            return False
+        return watch.all_running
+
+    def _is_still_whole(self, job: ClusterJob) -> bool:
+        if self._trees is None or self._trees.changed or not self._trees.covers(job):
+            return False
+        if self._trees.complete:
+            if self._clients:
+                self._stop_polling()
+            return True
+        return self._poll_trees(job, _FAST_POLL_TIMEOUT).whole
 
     def _stopped_by_take(self, job: ClusterJob) -> bool:
         """Return whether this machine's records show that `take --stop` has ended the job.
@@ -142,9 +171,10 @@ class HealthChecker:
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
         calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
         ended = []
-        for tree in ask_all(calls).values():
+        for number, tree in ask_all(calls).items():
             if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
                 return Liveness()
+            self._states[number] = tree
             if tree.state == wire.JobFacts.ENDED:
                 ended.append(tree.exit_code or tree.signal)
             elif tree.state != wire.JobFacts.RUNNING:

@@ -33,16 +33,18 @@ def running_jobs(
     pods: PodTracker | None = None,
     takes: RecoverableTakes | None = None,
     over: EndedJobs | None = None,
+    seen_running: Callable[[ClusterJob], bool] = lambda _: False,
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from this machine.
 
     :param log: called with the error of any one job; the search continues.
     :param pods: remembers the Kubernetes API server's answers between calls.
     :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
+    :param seen_running: tells whether a job is known to run, so that its nodes need not be asked.
     """
     found = [
         *_local_jobs(JobStore(settings.state_dir), log),
-        *_cluster_jobs(settings, now, log, takes, over or {}),
+        *_cluster_jobs(settings, now, log, takes, over or {}, seen_running),
     ]
     found = (pods or PodTracker()).annotate(found, log)
     return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
@@ -86,7 +88,12 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
 
 
 def _cluster_jobs(
-    settings: Settings, now: Instant, log: Log, takes: RecoverableTakes | None, over: EndedJobs
+    settings: Settings,
+    now: Instant,
+    log: Log,
+    takes: RecoverableTakes | None,
+    over: EndedJobs,
+    seen_running: Callable[[ClusterJob], bool],
 ) -> Iterator[RunningJob]:
     jobs = ClusterJobStore(settings.state_dir)
     known = [job for job in jobs.active(log) if over.get(job.id) != job]
@@ -99,7 +106,7 @@ def _cluster_jobs(
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
     for job in known:
         with isolate_job_errors(job.id, log):
-            if not may_run(jobs, job, cluster, log):
+            if not (seen_running(job) or may_run(jobs, job, cluster, log)):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             # Whole seconds keep the value stable.

@@ -6,6 +6,7 @@ Written by hand: code that grpcio's generator makes is bound to one version of g
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any, Protocol
 
 import grpc
@@ -35,12 +36,24 @@ KEEPALIVE = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     # By default a server hangs up on a client that pings through a silent phase of about 40 s.
-    ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 100),
     ("grpc.max_receive_message_length", 64 << 20),
     ("grpc.max_send_message_length", 64 << 20),
 )
 """gRPC options that detect a vanished peer within 15 s while nothing is sent. Phases have their own, shorter
 deadlines.
+"""
+QUICK_KEEPALIVE = (
+    ("grpc.keepalive_time_ms", 500),
+    ("grpc.keepalive_timeout_ms", 500),
+    ("grpc.http2.ping_timeout_ms", 500),
+)
+"""gRPC options that replace some of `KEEPALIVE`, to detect a vanished peer within a second. Only agents that
+have the method `Watch` tolerate so many pings.
+"""
+WATCH_REPEAT = timedelta(seconds=10)
+"""How often an agent repeats a tree's unchanged state on a call of `Watch`. That reveals an agent which
+answers pings, but hangs on its state directory.
 """
 
 _UNARY: dict[str, tuple[Any, Any]] = {
@@ -84,6 +97,7 @@ class Servicer(Protocol):
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts: ...
     def start(self, request: wire.StartRequest) -> wire.JobFacts: ...
     def job(self, request: wire.JobQuery) -> wire.JobFacts: ...
+    def watch(self, request: wire.JobQuery, context: grpc.ServicerContext) -> Iterator[wire.JobFacts]: ...
     def log(self, request: wire.LogQuery) -> wire.LogBlock: ...
     def links(self, request: wire.JobQuery) -> wire.LinkFacts: ...
     def end(self, request: wire.EndRequest) -> wire.JobFacts: ...
@@ -117,6 +131,11 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
         request_deserializer=wire.ToNode.FromString,
         response_serializer=wire.FromNode.SerializeToString,
     )
+    methods["Watch"] = grpc.unary_stream_rpc_method_handler(
+        servicer.watch,
+        request_deserializer=wire.JobQuery.FromString,
+        response_serializer=wire.JobFacts.SerializeToString,
+    )
     return grpc.method_handlers_generic_handler(service, methods)
 
 
@@ -131,6 +150,15 @@ def call(channel: grpc.aio.Channel, name: str) -> Any:
         f"/{_service()}/{name}",
         request_serializer=request.SerializeToString,
         response_deserializer=reply.FromString,
+    )
+
+
+def watch(channel: grpc.aio.Channel) -> Any:
+    """Return a callable for the streaming method `Watch` on a channel."""
+    return channel.unary_stream(
+        f"/{_service()}/Watch",
+        request_serializer=wire.JobQuery.SerializeToString,
+        response_deserializer=wire.JobFacts.FromString,
     )
 
 

@@ -1,0 +1,92 @@
+"""Noticing that a tree of a job has ended or its node is silent, without polling the agents.
+
+Each tree has one open call, `Watch`, on which its agent sends the tree's state when that changes. gRPC pings
+the connections in its native code, so a healthy node costs our Python one message for each
+`service.WATCH_REPEAT`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+
+import grpc
+
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+
+class TreeWatch:
+    """Watches whether the trees of a job stay in the states in which the caller has just seen them.
+
+    If an agent is too old for `Watch`, the watch ends without ever being `complete`, and the caller must
+    poll.
+
+    :param states: the state of each tree, by its number.
+    :param on_change: called once, on another thread, when `changed` is set.
+    """
+
+    def __init__(
+        self,
+        job: ClusterJob,
+        cluster: Cluster,
+        states: Mapping[int, wire.JobFacts],
+        on_change: Callable[[], object],
+    ) -> None:
+        self._job, self._on_change = job, on_change
+        self._unconfirmed = set(range(len(job.nodes)))
+        self.all_running = all(states[tree].state == wire.JobFacts.RUNNING for tree in self._unconfirmed)
+        self.changed = False
+        """Whether a tree's state has changed, or its agent has stopped answering."""
+        self._open = ExitStack()
+        self._clients = self._open.enter_context(cluster.connect(job.nodes, service.QUICK_KEEPALIVE))
+        self._tasks: list[asyncio.Task[None]] = []
+        self._given_up = False
+        wait_for(self._start(states))
+
+    @property
+    def complete(self) -> bool:
+        """Whether every agent has answered, so that no change can go unnoticed."""
+        return not self._unconfirmed and not self._given_up
+
+    def covers(self, job: ClusterJob) -> bool:
+        """Return whether the watched trees are still those of this record of the job."""
+        return (job.incarnation, job.nodes) == (self._job.incarnation, self._job.nodes)
+
+    def close(self) -> None:
+        wait_for(self._give_up())
+        self._open.close()
+
+    async def _start(self, states: Mapping[int, wire.JobFacts]) -> None:
+        self._tasks = [
+            asyncio.create_task(self._follow(self._clients[node], tree, states[tree]))
+            for tree, node in enumerate(self._job.nodes)
+        ]
+
+    async def _give_up(self) -> None:
+        """End all calls, and close the connections: an old agent hangs up on pings as frequent as ours."""
+        self._given_up = True
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+        await asyncio.gather(*(client.channel.close() for client in self._clients.values()))
+
+    async def _follow(self, client: AgentClient, tree: int, state: wire.JobFacts) -> None:
+        query = wire.JobQuery(job=self._job.id, tree=tree)
+        call = service.watch(client.channel)(query, metadata=client.metadata)
+        patience = (service.WATCH_REPEAT + deadlines.SILENCE).total_seconds()
+        try:
+            while await asyncio.wait_for(call.read(), patience) == state:
+                self._unconfirmed.discard(tree)
+        except (grpc.RpcError, TimeoutError):
+            if tree in self._unconfirmed:
+                await self._give_up()
+                return
+        if not self.changed:
+            self.changed = True
+            self._on_change()
