@@ -114,7 +114,7 @@ class Job:
 
 def free(repository: Repository, stop: threading.Event) -> list[PruneResult]:
     """Prune again and again."""
-    options = PruneOptions(RetentionPolicy(last=KEPT), grace=GRACE, threads=1)
+    options = PruneOptions(RetentionPolicy(last=KEPT), grace=GRACE, repack_located=True, threads=1)
     done = []
     while not stop.is_set():
         done.append(prune(repository, options))

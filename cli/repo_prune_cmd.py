@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
+from click.core import ParameterSource
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.parameters import renamed_option
@@ -111,7 +114,14 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     "--max-unused",
     metavar="SHARE",
     default="10%",
-    help="Repack packs with more garbage than this (10%).",
+    help="Repack packs with more garbage than this (10%). Unless this or --alone is given, only those of "
+    "older releases' snapshots: a restore from moved packs must search the whole index.",
+)
+@click.option(
+    "--scheduled",
+    is_flag=True,
+    help="Take turns with other scheduled prunes: do nothing if one has run within 50 minutes, and use the "
+    "longest --free-after of all.",
 )
 @click.option(
     "--alone", is_flag=True, help="Nothing else uses the repository: any --free-after is safe, even 0."
@@ -125,6 +135,7 @@ def prune_command(
     grace: str,
     max_unused: str,
     alone: bool,
+    scheduled: bool,
     **counts: int,
 ) -> int:
     """Delete old snapshots according to retention rules, and free data that no snapshot needs.
@@ -138,28 +149,38 @@ def prune_command(
     that nothing else uses the repository, and run `repo prune --alone --free-after 0`.
     """
     from cw_snapshot.coordinator.records import audit
-    from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
+    from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
+    from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),
         job=job,
         grace=_duration(grace, "--free-after"),
         most_unused=parse_share(max_unused, "--max-unused", least=0),
+        repack_located=click.get_current_context().get_parameter_source("max_unused")
+        is not ParameterSource.DEFAULT,
         alone=alone,
         dry_run=dry_run,
         threads=context.settings.threads,
     )
     if job is not None and options.policy.empty:
         raise UsageError(what="--job only limits the rules: give at least one --keep rule")
+    if scheduled and (alone or dry_run or not options.policy.empty):
+        raise UsageError(
+            what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
+        )
     repository = context.repository()
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
     what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
-    with audit.action(context.settings, "prune", **what) as line:
-        result = prune(repository, options, log=note)
-        line["deleted_packs"] = result.deleted
-        if result.problems:
-            line |= audit.outcome_of(result.problems[0])
+    result = PruneResult()
+    with prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace) as agreed:
+        if agreed is not None:
+            with audit.action(context.settings, "prune", **what) as line:
+                result = prune(repository, replace(options, grace=agreed), log=note)
+                line["deleted_packs"] = result.deleted
+                if result.problems:
+                    line |= audit.outcome_of(result.problems[0])
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     document = {
         "dry_run": dry_run,
@@ -177,9 +198,13 @@ def prune_command(
         "fresh_bytes": result.plan.fresh_bytes,
         "retained": result.retained,
         "interrupted": result.interrupted,
+        "skipped": agreed is None,
         "problems": [problem.message for problem in result.problems],
     }
     output = context.answer if dry_run else context.emit
+    if agreed is None:
+        output("repo-prune", document, lambda: click.echo("skipped: another scheduled prune has the turn"))
+        return 0
     output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
     if versioned:
         note(

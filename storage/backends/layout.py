@@ -32,6 +32,8 @@ be read. A user restores them by hand.
 """
 PINS = "pins/"
 TRASH = "trash/"
+PRUNES = "prunes/"
+"""Name prefix of the empty objects by which scheduled prunes take turns."""
 PROBES = "probes/"
 """Name prefix of the short-lived objects that we write to test the store, for example to read its clock or to
 learn whether we may delete.

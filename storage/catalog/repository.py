@@ -4,8 +4,9 @@ index.
 
 from __future__ import annotations
 
+import math
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
@@ -60,6 +61,7 @@ from cw_snapshot.storage.pages import Bytes
 _MAX_CONFIG_SIZE = 1 << 20
 _ID_TRIES = 8
 _LISTING_TRIES = 8
+_INDEX_BATCH = 8 << 20
 MAX_PREDECESSORS = 256
 """The most earlier snapshots of its job that a commit lists. That list orders snapshots without trusting
 clocks.
@@ -431,10 +433,22 @@ class Repository:
         self, on_damage: OnDamage, select: Callable[[list[IndexedPack]], list[IndexedPack]] = list
     ) -> dict[str, IndexedPack]:
         """Read all index objects, and return each pack that they describe, with its list of chunks, by
-        digest. Prunes and takes may replace index objects meanwhile, so the listing is repeated until none
-        was missed.
+        digest.
 
         :param select: given the packs of one object, returns those to keep. Called by several threads.
+        """
+        batches = self.iter_indexes(on_damage, select, batch_bytes=math.inf)
+        return {pack.digest: pack for batch in batches for pack in batch}
+
+    def iter_indexes(
+        self,
+        on_damage: OnDamage,
+        select: Callable[[list[IndexedPack]], list[IndexedPack]] = list,
+        batch_bytes: float = _INDEX_BATCH,
+    ) -> Iterator[list[IndexedPack]]:
+        """Yield the packs of all index objects: of one at a time, or of several that together have at most
+        `batch_bytes`. A pack may be in several objects. Prunes and takes may replace index objects meanwhile,
+        so the listing is repeated until none was missed.
         """
 
         def read(digest: str) -> list[IndexedPack] | IntegrityError:
@@ -443,28 +457,46 @@ class Repository:
             except IntegrityError as error:
                 return error
 
-        packs: dict[str, IndexedPack] = {}
+        def read_all(digests: Sequence[str]) -> list[list[IndexedPack] | IntegrityError]:
+            if len(digests) == 1:
+                return [read(digests[0])]
+            pool = ThreadPoolExecutor(REQUEST_THREADS)
+            try:
+                return list(pool.map(read, digests))
+            finally:
+                pool.shutdown(cancel_futures=True)
+
         done: set[str] = set()
-        pool = ThreadPoolExecutor(REQUEST_THREADS)
-        try:
-            for turn in range(_LISTING_TRIES + 1):
-                # At least twice: a listing that runs during a replacement may miss both the old and the new.
-                again = turn == 0
-                digests = [digest for digest in self.list_indexes() if digest not in done]
-                for digest, found in zip(digests, pool.map(read, digests), strict=True):
+        for turn in range(_LISTING_TRIES + 1):
+            # At least twice: a listing that runs during a replacement may miss both the old and the new.
+            again = turn == 0
+            for digests in self._index_batches(done, batch_bytes):
+                packs: list[IndexedPack] = []
+                for digest, found in zip(digests, read_all(digests), strict=True):
                     if isinstance(found, ObjectMissingError) and turn < _LISTING_TRIES:
                         again = True
                         continue
                     if isinstance(found, IntegrityError):
                         on_damage(found)
                     else:
-                        packs.update((pack.digest, pack) for pack in found)
+                        packs += found
                     done.add(digest)
-                if not again:
-                    break
-        finally:
-            pool.shutdown(cancel_futures=True)
-        return packs
+                yield packs
+            if not again:
+                break
+
+    def _index_batches(self, done: Set[str], batch_bytes: float) -> list[list[str]]:
+        """List the index objects that are not `done`, and return their digests in batches of limited size."""
+        batches: list[list[str]] = []
+        filled = 0
+        for found in self.backend.list(layout.INDEXES):
+            if (digest := layout.digest_of(found.name)) is not None and digest not in done:
+                filled += found.size
+                if not batches or filled > batch_bytes:
+                    batches.append([])
+                    filled = found.size
+                batches[-1].append(digest)
+        return batches
 
     def read_footers(self, sizes: Mapping[str, int]) -> tuple[list[IndexedPack], list[IntegrityError]]:
         """Read the footers (the lists of chunks at their ends) of packs that no index object describes.

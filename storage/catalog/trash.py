@@ -6,6 +6,7 @@ entry was written do not rely on what it names; those that began earlier commit 
 check again (`write/safe_commit.py`).
 
 An entry is `trash/<32 hex digits>`: a checksummed JSON object with grace period, packs and manifests.
+Some entries instead name *retired* packs, which are not deleted, but which takes should not reuse.
 """
 
 from __future__ import annotations
@@ -120,6 +121,8 @@ class TrashEntry:
     """The error, if this list of objects to delete can't be read. Every pack must then be assumed to be
     marked for deletion.
     """
+    retired: frozenset[str] = frozenset()
+    """The digests of packs of which snapshots need little. Only advice: a take may still rely on them."""
 
     @property
     def deletable_at(self) -> float:
@@ -156,7 +159,36 @@ def marked_among(entries: Iterable[TrashEntry], packs: Collection[str]) -> Colle
     entries = list(entries)
     if any(entry.damage for entry in entries):
         return packs
+    return named_packs(entries)
+
+
+def named_packs(entries: Iterable[TrashEntry]) -> frozenset[str]:
+    """Return the digests of the packs that the readable ones of the trash `entries` mark for deletion."""
     return frozenset[str]().union(*(entry.packs for entry in entries))
+
+
+def retired_packs(entries: Iterable[TrashEntry]) -> frozenset[str]:
+    """Return the digests of the packs that are retired."""
+    return frozenset[str]().union(*(entry.retired for entry in entries))
+
+
+def retire(backend: Backend, cipher: RepositoryCipher, grace: timedelta, packs: Sequence[str]) -> None:
+    """Advise takes not to reuse these packs, so that they can go with the snapshots that need them now.
+
+    :param grace: after this time a prune of an older release, which sees an empty entry, deletes it.
+    """
+    for at in range(0, len(packs), MAX_NAMES):
+        _write_entry(backend, cipher, grace, packs=[], manifests=[], retired=list(packs[at : at + MAX_NAMES]))
+
+
+def _write_entry(backend: Backend, cipher: RepositoryCipher, grace: timedelta, **lists: list[str]) -> None:
+    head = {
+        "schema": SCHEMA,
+        "repository": cipher.repository_id,
+        "grace_ms": int(grace.total_seconds() * 1000),
+    }
+    name = f"{layout.TRASH}{secrets.token_hex(16)}"
+    backend.put(name, cipher.encrypt(encode_with_checksum(head | lists), name))
 
 
 def mark_for_deletion(
@@ -176,15 +208,8 @@ def mark_for_deletion(
     names = [("packs", digest) for digest in packs] + [("manifests", digest) for digest in manifests]
 
     def write(part: Sequence[tuple[str, str]]) -> None:
-        document = {
-            "schema": SCHEMA,
-            "repository": cipher.repository_id,
-            "grace_ms": int(grace.total_seconds() * 1000),
-            "packs": [digest for kind, digest in part if kind == "packs"],
-            "manifests": [digest for kind, digest in part if kind == "manifests"],
-        }
-        name = f"{layout.TRASH}{secrets.token_hex(16)}"
-        backend.put(name, cipher.encrypt(encode_with_checksum(document), name))
+        lists = {key: [digest for kind, digest in part if kind == key] for key in ("packs", "manifests")}
+        _write_entry(backend, cipher, grace, **lists)
 
     for at in range(0, len(names), MAX_NAMES):
         try:
@@ -219,6 +244,7 @@ def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCiph
             grace=fields.number("grace_ms") / 1000,
             packs=_digests(fields, "packs"),
             manifests=_digests(fields, "manifests"),
+            retired=_digests(fields, "retired") if "retired" in document else frozenset(),
         )
     except ValueError as error:
         raise TrashDamagedError(name=name, what=str(error)) from error

@@ -1,7 +1,7 @@
 """Merging small index objects (the stored lists of which pack holds which chunks), and rewriting those that
 name deleted packs.
 
-Every take and restore reads all index objects, so there should be few. A merge deletes one only after writing
+Prunes and some readers read all index objects, so there should be few. A merge deletes one only after writing
 all its content to another, so each pack is always in at least one. A reader that finds one gone lists them
 again. Each new object has a unique name, even for identical content: otherwise two concurrent merges could
 each delete an object that the other has just written.
@@ -59,7 +59,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
         if (small > MAX_SMALL_INDEXES and sizes[digest] < SMALL_INDEX_SIZE)
         or any(pack in gone or times[pack] > 1 for pack in packs)
     ]
-    written = _write(repository, rewritten, gone)
+    written = _write(repository, [d for d in rewritten if not all(pack in gone for pack in content[d])], gone)
     removed = 0
     for digest in rewritten:  # only now: what replaces them is durable
         with suppress(StoreNotPermittedError):  # it is retained, and harmless

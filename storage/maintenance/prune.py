@@ -3,11 +3,12 @@
 Data is first only marked for deletion, by naming it in a stored list (a trash entry). A later prune deletes
 it after a grace period, in which running takes can finish. The steps of one prune:
 
-    scan       read the store's time, the trash, all commits, manifests and indexes; list the packs
+    scan       read the store's time and the trash; list the packs; note what each tree needs of them
     rules      delete the commits of snapshots that the retention rules expire
     delete     delete what an earlier prune marked, if its grace period is over and nothing needs it
     mark       name what nothing needs now in a new trash entry
     repack     copy the needed chunks out of packs with too much unneeded data, and mark those packs too
+    retire     where locations name such a pack, tell takes not to reuse it instead
     merge      merge small index objects
 
 A store may be too full to accept a single byte, so we delete what we can before writing anything.
@@ -23,8 +24,9 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import chain, islice
 
 import numpy as np
 
@@ -45,11 +47,12 @@ from cw_snapshot.storage.errors import (
     StoreNotPermittedError,
 )
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
+from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
 from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
 from cw_snapshot.storage.maintenance.repack import repack
-from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
+from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
@@ -71,6 +74,10 @@ class PruneOptions:
     grace: timedelta = GRACE
     most_unused: float = 0.1
     """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
+    repack_located: bool = False
+    """Whether to repack also packs that locations name. Restores of those snapshots must then search the
+    repository's index, and the next takes store the moved chunks again. Implied by `alone`.
+    """
     alone: bool = False
     """Whether the user promises that nothing else uses the repository during the prune. The waiting time
     between marking objects for deletion and deleting them may then be as short as zero, also for objects that
@@ -146,9 +153,8 @@ def prune(
 
 @dataclass
 class RepositoryScan:
-    """What a prune has read of a repository before it decides what to delete: the packs, the chunk index, the
-    marks for deletion, and which chunks and manifests the snapshots need. None of it was read before the
-    scan's recorded start time.
+    """What a prune has read of a repository before it decides what to delete: the packs, the marks for
+    deletion, and what the snapshots need. None of it was read before the scan's recorded start time.
     """
 
     began: float
@@ -158,19 +164,40 @@ class RepositoryScan:
     entries: list[TrashEntry]
     decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
-    packs: dict[str, StoredObject]
-    """The size and modification time of each pack in the store, keyed by the pack's digest."""
-    index: ChunkIndex
-    needed: ChunkMask
-    """For each chunk in the repository's index, whether a snapshot that is kept needs it."""
-    leaving: ChunkMask
-    """For each chunk in the repository's index, whether a snapshot that the retention rules delete
-    needs it.
-    """
-    manifests: set[str]
+    sizes: dict[str, int] = field(default_factory=dict)
+    """The size in bytes of each pack in the store, by digest."""
+    modified: dict[str, float] = field(default_factory=dict)
+    """When each pack was stored, by the store's clock."""
+    indexed: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    """For each pack in the index, the stored size of its chunks, and whether it is interim."""
+    needed: ChunkMarks = field(default_factory=ChunkMarks)
+    """The stored chunks that the kept snapshots need."""
+    located: set[str] = field(default_factory=set)
+    """Digests of the packs that a kept snapshot finds through its locations."""
+    manifests: set[str] = field(default_factory=set)
     """Digests of the manifests of the kept snapshots."""
-    leaving_manifests: set[str]
-    """Digests of the manifests of the expired snapshots."""
+    shortcuts: set[str] = field(default_factory=set)
+    """Names of the locations and metadata objects of the kept snapshots."""
+
+    def keep(self, repository: Repository, refs: Sequence[SnapshotRef], threads: int) -> list[IntegrityError]:
+        """Add what these snapshots need, and return the errors of what is damaged or missing."""
+        problems: list[IntegrityError] = []
+
+        def add(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+            if isinstance(tree, IntegrityError):
+                problems.append(tree)
+                return
+            problems.extend(tree.problems)
+            self.manifests.add(tree.node.digest)
+            self.shortcuts.update(replace(tree.node.ref, locations=tree.locations).shortcuts)
+            for use in tree.uses:
+                self.needed.add(use.pack, use.entries)
+                if use.locations:
+                    self.located.add(use.pack.digest)
+
+        packs = StoredPacks(repository, trash.named_packs(self.entries), self.sizes)
+        scan_usage(refs, packs, add, threads=threads)
+        return problems
 
 
 def scan_repository(
@@ -182,8 +209,8 @@ def scan_repository(
     log: Callable[[str], None],
     clock: Callable[[], float],
 ) -> RepositoryScan:
-    """Read what a prune needs to know: the marks for deletion, the commits, manifests and chunk index, and
-    the list of packs.
+    """Read what a prune needs to know: the marks for deletion, the commits, the list of packs, each tree's
+    manifest and locations, and the index objects.
 
     The store's time must be read before the commits are listed. A prune deletes only data that was marked for
     deletion long before that time. Every take that reused such data has committed by then, so its snapshot is
@@ -199,37 +226,19 @@ def scan_repository(
     refs = repository.list_snapshots()
     decisions = _retention_decisions(repository, [ref for ref in refs if job in (None, ref.job)], policy)
     going = {decision.ref for decision in decisions if not decision.stays}
-    packs = {
-        digest: found
-        for found in repository.backend.list(layout.PACKS)
-        if (digest := layout.digest_of(found.name)) is not None
-    }
+    scan = RepositoryScan(began, now, entries, decisions)
+    for found in repository.backend.list(layout.PACKS):
+        if (digest := layout.digest_of(found.name)) is not None:
+            scan.sizes[digest], scan.modified[digest] = found.size, found.modified
     log(f"reading what {len(refs)} snapshots need")
-    problems: list[IntegrityError] = []
-    index = repository.load_index(problems.append, [entry for entry in entries if entry.damage is None])
-    needed, leaving = np.zeros(len(index), np.bool_), np.zeros(len(index), np.bool_)
-    manifests: set[str] = set()
-    leaving_manifests: set[str] = set()
-
-    def add(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
-        if isinstance(usage, IntegrityError):
-            problems.append(usage)
-            return
-        digests = {node.digest for node in usage.commit.nodes}
-        if ref in going:
-            leaving_manifests.update(digests)
-            leaving[usage.chunks] = True
-        else:
-            manifests.update(digests)
-            needed[usage.chunks] = True
-            problems.extend(usage.problems)
-
-    scan_usage(repository, refs, index, add, threads=threads)
+    problems = scan.keep(repository, [ref for ref in refs if ref not in going], threads)
+    for packs in repository.iter_indexes(problems.append):
+        for pack in packs:
+            interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
+            scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim
     if problems:
         raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
-    return RepositoryScan(
-        began, now, entries, decisions, packs, index, needed, leaving, manifests, leaving_manifests
-    )
+    return scan
 
 
 def _retention_decisions(
@@ -276,10 +285,10 @@ class _PruneRun:
             result.marked, result.marked_bytes = _total([*plan.mark, *_live(plan.copy)])
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
-        if self._delete_snapshots():
+        if remaining := self._delete_snapshots():
             # Some snapshots remain after all, and so does their data: the next run checks again.
-            scan.needed |= scan.leaving
-            scan.manifests |= scan.leaving_manifests
+            if problems := scan.keep(self._repository, remaining, options.threads):
+                raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
             result.plan = plan = plan_prune(self._pack_infos(scan), self._limits())
         if plan.delete:
             self._log(f"freeing {len(plan.delete)} packs")
@@ -290,10 +299,11 @@ class _PruneRun:
             # Damaged entries can go: what they named was just marked again.
             self._delete_if_permitted(entry.name for entry in scan.entries if entry.damage)
             self._repack(scan, plan)
+            self._retire(scan, plan)
             if options.at_once and result.marked:
                 gone |= self._delete_repacked()
             with suppress(StoreFullError):  # unmerged indexes work too
-                merge_indexes(self._repository, gone | _lost_packs(scan))
+                merge_indexes(self._repository, gone | _lost_packs(self._repository, scan))
         except StoreFullError as error:
             result.full = error
             if not (result.deleted or result.marked or result.plan.waiting):  # else there will be room
@@ -337,22 +347,22 @@ class _PruneRun:
             settled=trash.SHORTEST_GRACE.total_seconds(),
             most_unused=self._options.most_unused,
             at_once=self._options.at_once,
+            repack_located=self._options.repack_located or self._options.alone,
         )
 
     def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
         state = self._pack_states(scan)
-        rows = {digest: row for row, digest in enumerate(scan.index.packs)}
-        needed, stored = scan.index.pack_bytes(scan.needed), scan.index.pack_bytes()
-        for digest, found in scan.packs.items():
-            row = rows.get(digest)
+        for digest, size in scan.sizes.items():
+            stored, interim = scan.indexed.get(digest, (None, False))
             yield PackInfo(
                 digest=digest,
-                size=found.size,
-                age=max(0.0, scan.now - found.modified),
+                size=size,
+                age=max(0.0, scan.now - scan.modified[digest]),
                 state=state.get(digest, PackState.LIVE),
-                stored=None if row is None else int(stored[row]),
-                needed=0 if row is None else int(needed[row]),
-                interim=digest in scan.index.interim_packs,
+                stored=stored,
+                needed=scan.needed.stored_in(digest),
+                interim=interim,
+                located=digest in scan.located,
             )
 
     def _is_due(self, entry: TrashEntry, now: float) -> bool:
@@ -373,8 +383,8 @@ class _PruneRun:
 
     # --- deleting ---------------------------------------------------------------------------
 
-    def _delete_snapshots(self) -> bool:
-        """Delete the snapshots that the rules expire. Return whether any of them could not be deleted."""
+    def _delete_snapshots(self) -> list[SnapshotRef]:
+        """Delete the snapshots that the rules expire. Return those that could not be deleted."""
         going = [decision.ref for decision in self._result.decisions if not decision.stays]
         for ref in going:
             if pins.is_pinned(self._repository, ref):  # a moment ago
@@ -384,7 +394,7 @@ class _PruneRun:
                     self._result.removed.append(ref)
                 else:
                     record["outcome"] = "retained"
-        return len(self._result.removed) < len(going)
+        return sorted(set(going) - set(self._result.removed))
 
     def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
         """Delete the packs and manifests that have been marked for deletion for long enough, then the lists
@@ -408,13 +418,13 @@ class _PruneRun:
                 gone.add(packs[name])
 
         names = [*packs, *map(layout.manifest_name, manifests)]
-        run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=_DELETERS)
+        _in_parallel(delete, names)
         count, size = _total(pack for pack in plan.delete if pack.digest in gone)
         result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
         if not result.interrupted and not result.retained:
-            left = scan.packs.keys() - gone
+            left = scan.sizes.keys() - gone
             for entry in due:
-                if not entry.packs & left:
+                if not (entry.packs & left or entry.retired):
                     self._delete(entry.name)
         return gone
 
@@ -463,20 +473,27 @@ class _PruneRun:
         """Copy the needed chunks to new packs, and mark the old packs for deletion. Works in batches, so that
         a kill wastes little.
         """
-        for at in range(0, len(plan.copy), _REPACK_BATCH):
-            part = plan.copy[at : at + _REPACK_BATCH]
-            self._log(f"copying what is needed out of {len(plan.copy) - at} packs")
+        left = {pack.digest: pack for pack in plan.copy}
+        found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if left else ())
+        wanted = (detached(pack) for pack in found if pack.digest in left)
+        while left and (part := list(islice(wanted, min(len(left), _REPACK_BATCH)))):
+            self._log(f"copying what is needed out of {len(left)} packs")
+            infos = [left.pop(pack.digest) for pack in part]
             copied = repack(
-                self._repository,
-                scan.index,
-                scan.needed,
-                [pack.digest for pack in part],
-                threads=self._options.threads,
-                sizes=self._sizes,
+                self._repository, part, scan.needed, threads=self._options.threads, sizes=self._sizes
             )
             self._result.copied_bytes += copied.stored_bytes
             self._result.problems += copied.problems
-            self._mark_for_deletion([pack for pack in _live(part) if pack.digest in copied.packs])
+            self._mark_for_deletion([pack for pack in _live(infos) if pack.digest in copied.packs])
+
+    def _retire(self, scan: RepositoryScan, plan: PrunePlan) -> None:
+        """Tell takes not to reuse the packs of which little is needed, and delete the earlier lists of such
+        packs that no longer name any.
+        """
+        sparse = {pack.digest for pack in plan.retire}
+        new = sparse - trash.retired_packs(scan.entries)
+        trash.retire(self._backend, self._repository.cipher, self._options.grace, sorted(new))
+        self._delete_if_permitted(e.name for e in scan.entries if e.retired and not e.retired & sparse)
 
     def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
         digests = [pack.digest for pack in packs]
@@ -496,10 +513,16 @@ class _PruneRun:
         return [digest for digest in digests if digest is not None and digest not in known]
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Delete two kinds of leftover objects: old temporary ones that were written to probe the store, and
-        the markers (protected from deletion, or bad) of snapshots that no longer exist.
+        """Delete the leftovers that no snapshot depends on, and that therefore need no mark: old probes and
+        hints, old locations and metadata that no kept snapshot names, and the markers (protected from
+        deletion, or bad) of snapshots that no longer exist.
         """
-        strays = [probe.name for probe in self._older_than_grace(scan, layout.PROBES)]
+        strays = [
+            found.name
+            for prefix in (layout.PROBES, layout.HINTS, layout.LOCATIONS, layout.METADATA)
+            for found in self._older_than_grace(scan, prefix)
+            if found.name not in scan.shortcuts
+        ]
         noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
         noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
         self._delete_if_permitted(
@@ -507,10 +530,13 @@ class _PruneRun:
         )
 
     def _delete_if_permitted(self, names: Iterable[str]) -> None:
-        """Delete small objects, and ignore refusals: keeping such an object does no harm."""
-        for name in names:
+        """Delete objects, and ignore refusals: keeping such an object does no harm."""
+
+        def delete(name: str) -> None:
             with suppress(StoreNotPermittedError):
                 self._backend.delete(name)
+
+        _in_parallel(delete, list(names))
 
     def _older_than_grace(self, scan: RepositoryScan, prefix: str) -> list[StoredObject]:
         """List the objects below `prefix` that are too old to belong to a running take: older than `grace`,
@@ -520,10 +546,21 @@ class _PruneRun:
         return [found for found in self._backend.list(prefix) if found.modified <= limit]
 
 
-def _lost_packs(scan: RepositoryScan) -> set[str]:
-    """Return the digests of the packs that are indexed but do not exist."""
-    rows = enumerate(scan.index.packs)
-    return {digest for row, digest in rows if scan.index.is_lost(row) and digest not in scan.packs}
+def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
+    if threads := min(_DELETERS, len(names)):
+        run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=threads)
+
+
+def _lost_packs(repository: Repository, scan: RepositoryScan) -> set[str]:
+    """Return the digests of the packs that are indexed but do not exist. The packs are listed again, because
+    a take may have stored and indexed some since the scan listed them.
+    """
+    lost = scan.indexed.keys() - scan.sizes.keys()
+    if lost:
+        lost.difference_update(
+            layout.digest_of(found.name) for found in repository.backend.list(layout.PACKS)
+        )
+    return lost
 
 
 def _live(packs: Iterable[PackInfo]) -> list[PackInfo]:

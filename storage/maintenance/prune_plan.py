@@ -5,6 +5,9 @@ needed chunks are copied to a new pack, and then it is marked too. A later prune
 waiting time (the grace period) is over and none of it is needed. If nobody else uses the repository, packs
 can be deleted without marking and waiting.
 
+A pack that a snapshot's locations name is copied only on request, because locations are never updated. If
+most of it is unneeded it is *retired*: takes stop reusing it, so it goes with the snapshots that need it.
+
 A mark is never taken back, because another prune may be about to delete the pack. If a snapshot needs chunks
 that only a marked pack has, they are copied to a new one.
 """
@@ -14,6 +17,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+
+RETIRE_BELOW = 0.25
+"""The needed share of a pack below which it is retired. The next take stores that share again, so this also
+limits what retiring costs.
+"""
 
 
 class PackState(Enum):
@@ -27,7 +35,7 @@ class PackState(Enum):
     """
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class PackInfo:
     """What a prune knows about one existing pack."""
 
@@ -42,13 +50,15 @@ class PackInfo:
     its take still runs or has died.
     """
     needed: int
-    """The stored size in bytes of the pack's chunks that snapshots need. A chunk that is in several packs
-    counts for only one, preferably one that is not marked for deletion.
+    """The stored size in bytes of the pack's chunks that snapshots need. Of a chunk that is in several
+    packs, each tree needs only one copy, preferably in a pack that is not marked for deletion.
     """
     interim: bool = False
     """Whether the pack was entered in the chunk index by a take that has not finished: it still runs, or has
     died. That take may yet commit a snapshot that needs the pack, so a prune spares it for longer.
     """
+    located: bool = False
+    """Whether a snapshot that is kept finds the pack through its locations."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +78,8 @@ class PruneLimits:
     """Whether unneeded packs are deleted immediately, instead of being marked for a later prune. Only when
     nobody else uses the repository.
     """
+    repack_located: bool = False
+    """Whether `most_unused` also applies to the packs that locations name."""
 
 
 @dataclass
@@ -80,6 +92,8 @@ class PrunePlan:
     """Packs whose needed chunks are copied to new packs. Those not yet marked for deletion are then
     marked.
     """
+    retire: list[PackInfo] = field(default_factory=list)
+    """Packs that stay for the snapshots that need them, but that takes should not reuse."""
     waiting: list[PackInfo] = field(default_factory=list)
     """Packs that an earlier prune marked for deletion too recently to delete them yet: a running take may
     still rely on them.
@@ -105,5 +119,8 @@ def plan_prune(packs: Iterable[PackInfo], limits: PruneLimits) -> PrunePlan:
         elif not pack.needed:
             (plan.delete if limits.at_once else plan.mark).append(pack)
         elif pack.stored is not None and pack.stored - pack.needed > limits.most_unused * pack.stored:
-            plan.copy.append(pack)
+            if limits.repack_located or not pack.located:
+                plan.copy.append(pack)
+            elif pack.needed < RETIRE_BELOW * pack.stored:
+                plan.retire.append(pack)
     return plan

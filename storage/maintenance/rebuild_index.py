@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
+from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, UnsupportedFormatError
 from cw_snapshot.storage.format.index import encode_index
 
 
@@ -19,14 +19,14 @@ class RebuildResult:
     packs: int
     """The number of packs in the new index object."""
     removed: tuple[str, ...]
-    """Digests of index objects that were damaged and are deleted now."""
+    """Digests of index objects and locations that were damaged and are deleted now."""
     problems: tuple[IntegrityError, ...]
     """The errors of packs whose own list of chunks can't be read; their chunks stay out of the index."""
 
 
 def rebuild_index(repository: Repository) -> RebuildResult:
     """Repair the index that says in which pack each chunk is: write a new index object for all packs that no
-    intact one lists, then delete the damaged index objects.
+    intact one lists, then delete the damaged index objects and locations.
 
     Intact index objects stay. May be interrupted and repeated, and may run beside a take: at worst a pack is
     indexed twice.
@@ -56,4 +56,12 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     removed = tuple(digest for digest in damaged if digest != index)
     for digest in removed:  # only now: the new one is durable
         repository.backend.delete(layout.index_name(digest))
+    for stored in list(repository.backend.list(layout.LOCATIONS)):
+        try:
+            repository.read_pack_list(stored.name)
+        except IndexDamagedError:  # without them, a reader searches the index
+            repository.backend.delete(stored.name)
+            removed += (stored.name.removeprefix(layout.LOCATIONS),)
+        except IntegrityError:
+            continue
     return RebuildResult(index=index, packs=len(found), removed=removed, problems=tuple(problems))

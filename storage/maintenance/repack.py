@@ -12,14 +12,15 @@ import numpy as np
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import IntegrityError
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.codec import Compressor
-from cw_snapshot.storage.format.index import ChunkIndex, encode_index
+from cw_snapshot.storage.format.index import IndexedPack, encode_index
 from cw_snapshot.storage.format.packs import Frame, pack_capacity
-from cw_snapshot.storage.maintenance.usage import ChunkMask
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, table_of
+from cw_snapshot.storage.maintenance.index_pass import index_for_reading
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, run_workers
 from cw_snapshot.storage.read.fetch import ChunkFetcher
-from cw_snapshot.storage.read.read_plan import PackRead, ReadLimits, chunk_table, plan_reads
+from cw_snapshot.storage.read.read_plan import PackRead, ReadLimits, plan_reads
 from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
@@ -35,32 +36,27 @@ class RepackResult:
     stored_bytes: int
     """Bytes of the new packs."""
     problems: tuple[IntegrityError, ...]
-    """The errors for what could not be copied to new packs: damaged chunks, and old packs that are missing or
+    """The errors for what could not be copied to new packs: damaged chunks, and old packs that are
     unreadable.
     """
 
 
 def repack(
     repository: Repository,
-    index: ChunkIndex,
-    needed: ChunkMask,
-    packs: Sequence[str],
+    packs: Sequence[IndexedPack],
+    needed: ChunkMarks,
     *,
     threads: int,
     sizes: WriterSizes | None = None,
 ) -> RepackResult:
-    """Copy the chunks that snapshots still need out of `packs` into new packs, in their stored order, and
-    write an index object for the new packs. `needed` has one flag for each chunk of `index`.
+    """Copy the `needed` chunks out of one or more `packs` into new packs, in their stored order, and write an
+    index object for the new packs.
 
     Every copied chunk is verified against its hash.
     """
-    if not packs:
-        return RepackResult(frozenset(), 0, ())
     sizes = sizes or WriterSizes()
-    rows = np.flatnonzero(needed)
-    wanted = np.isin(np.array(index.packs), np.array(packs))
-    rows = rows[wanted[index.locations(rows).pack]]
-    table = chunk_table(index.ids(rows), np.arange(len(rows)), rows, index)
+    index = index_for_reading(repository, packs)
+    table = table_of(packs, [needed.mask(pack) for pack in packs])
     reads: dict[int, list[PackRead]] = {}
     for read in plan_reads(table, ReadLimits()):
         reads.setdefault(read.pack, []).append(read)
@@ -93,6 +89,8 @@ def repack(
                         codec, data = compressor.compress(memoryview(bytearray(chunk)))
                         frames.append(Frame(table.ids[row].tobytes(), codec, len(chunk), data))
                     lanes.append(threading.current_thread().name, frames)
+            except ObjectMissingError:  # another prune was faster; if not, the next scan refuses
+                return
             except IntegrityError as error:
                 problems.append(error)
             else:

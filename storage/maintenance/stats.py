@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 
 import numpy as np
 
-from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.storage.maintenance.usage import ChunkMask, SnapshotUsage, scan_usage
+from cw_snapshot.storage.format.manifest import ZERO
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
+from cw_snapshot.storage.maintenance.index_pass import IndexPass
+from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
+from cw_snapshot.storage.pages import PAGE_SIZE
 
 
 @dataclass(frozen=True)
@@ -25,7 +30,7 @@ class SpaceUsage:
     snapshot_bytes: int = 0
     """The size after deduplication within each snapshot: ranks and nodes have much in common."""
     unique_bytes: int = 0
-    """The size after deduplication across all these snapshots."""
+    """The size after deduplication across all these snapshots. Each needed copy of a chunk counts."""
     stored_bytes: int = 0
     """The size after deduplication and compression."""
 
@@ -45,51 +50,67 @@ class RepositoryStats:
 
 def measure_repository(repository: Repository, *, threads: int) -> RepositoryStats:
     """Read all manifests, and compute the space usage of each job and of the whole repository."""
-    refs = repository.list_snapshots()  # before the index, which has all that they need
+    refs = repository.list_snapshots()  # before the packs, which then include all that they need
+    sizes = repository.list_packs()
+    packs = StoredPacks(
+        repository, trash.named_packs(trash.read_trash(repository.backend, repository.cipher)), sizes
+    )
     problems: list[IntegrityError] = []
-    index = repository.load_index(problems.append)
-    jobs: dict[str, SpaceUsage] = {}
-    needed: dict[str, ChunkMask] = {}
+    jobs: dict[str, SpaceUsage] = defaultdict(SpaceUsage)
+    everything = ChunkMarks()
+    of_job: dict[str, ChunkMarks] = defaultdict(ChunkMarks)
+    of_snapshot: dict[SnapshotRef, ChunkMarks] = defaultdict(ChunkMarks)
+    trees = Counter[SnapshotRef]()
 
-    def add(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
-        if isinstance(usage, IntegrityError):
-            problems.append(usage)
+    def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        if isinstance(tree, IntegrityError):
+            problems.append(tree)
             return
-        problems.extend(usage.problems)
-        before = jobs.get(ref.job, SpaceUsage())
-        jobs[ref.job] = replace(
-            before,
-            snapshots=before.snapshots + 1,
-            raw_bytes=before.raw_bytes + usage.raw_bytes,
-            data_bytes=before.data_bytes + usage.raw_bytes - usage.zero_bytes,
-            snapshot_bytes=before.snapshot_bytes + index.raw_bytes(usage.chunks),
+        problems.extend(tree.problems)
+        before, known = jobs[ref.job], of_snapshot[ref].raw_bytes
+        for use in tree.uses:
+            for marks in (everything, of_job[ref.job], of_snapshot[ref]):
+                marks.add(use.pack, use.entries)
+        raw, data = _sizes(tree)
+        jobs[ref.job] = SpaceUsage(
+            snapshots=before.snapshots + (ref not in trees),
+            raw_bytes=before.raw_bytes + raw,
+            data_bytes=before.data_bytes + data,
+            snapshot_bytes=before.snapshot_bytes + of_snapshot[ref].raw_bytes - known,
+            unique_bytes=of_job[ref.job].raw_bytes,
+            stored_bytes=of_job[ref.job].stored_bytes,
         )
-        needed[ref.job] = needed[ref.job] | usage.chunks if ref.job in needed else usage.chunks
+        trees[ref] += 1
+        if trees[ref] == len(tree.commit.nodes):
+            del of_snapshot[ref]
 
-    scan_usage(repository, refs, index, add, threads=threads)
-    everything = np.zeros(len(index), dtype=np.bool_)
-    for job, chunks in needed.items():
-        everything |= chunks
-        jobs[job] = replace(
-            jobs[job], unique_bytes=index.raw_bytes(chunks), stored_bytes=int(index.pack_bytes(chunks).sum())
+    scan_usage(refs, packs, add, threads=threads)
+    for batch in IndexPass(repository, problems.append):  # a pack's header and footer are no garbage
+        sizes.update(
+            (p.digest, int(p.entries["stored"].sum(dtype=np.uint64))) for p in batch if p.digest in sizes
         )
-    unneeded = dict(zip(index.packs, index.pack_bytes(~everything).tolist(), strict=True))
-    total = garbage = 0
-    for found in repository.backend.list(""):
-        total += found.size
-        if found.name.startswith(layout.PACKS):
-            garbage += unneeded.get(layout.digest_of(found.name) or "", found.size)
+    garbage = sum(size - everything.stored_in(digest) for digest, size in sizes.items())
+    total = sum(found.size for found in repository.backend.list(""))
     return RepositoryStats(
         total=SpaceUsage(
             snapshots=sum(usage.snapshots for usage in jobs.values()),
             raw_bytes=sum(usage.raw_bytes for usage in jobs.values()),
             data_bytes=sum(usage.data_bytes for usage in jobs.values()),
             snapshot_bytes=sum(usage.snapshot_bytes for usage in jobs.values()),
-            unique_bytes=index.raw_bytes(everything),
-            stored_bytes=int(index.pack_bytes(everything).sum()),
+            unique_bytes=everything.raw_bytes,
+            stored_bytes=everything.stored_bytes,
         ),
         jobs=dict(sorted(jobs.items())),
         object_bytes=total,
         garbage_bytes=garbage,
         problems=tuple(problems),
     )
+
+
+def _sizes(tree: TreeUsage) -> tuple[int, int]:
+    """Return the size in bytes of all pages of a tree, and of those that are not all zero."""
+    pages = data = 0
+    for stream in tree.manifest.streams.values() if tree.manifest else ():
+        pages += int(stream.extents["pages"].sum(dtype=np.uint64))
+        data += int(stream.extents["pages"][stream.extents["chunk"] != ZERO].sum(dtype=np.uint64))
+    return pages * PAGE_SIZE, data * PAGE_SIZE

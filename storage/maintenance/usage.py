@@ -1,115 +1,289 @@
-"""Finding which chunks of the repository each snapshot needs.
+"""Finding, one tree at a time, the stored chunks that snapshots need.
 
-A set of chunks is a boolean array with one element for each stored chunk in the `ChunkIndex`. If a chunk is
-in several packs, only one copy counts as needed, preferably one in a pack that is neither missing nor marked
-for deletion.
+A chunk may be in several packs. A tree needs the copy that its restore reads: the one in its own locations,
+or else in those of its group. If neither has it in a live pack, the index objects are searched, for many such
+trees in one pass; a live pack is preferred there to one that is marked for deletion, and that to a lost one.
+
+Memory is that of one group's locations, or of `SEARCH_CHUNKS` chunks, whatever the size of the repository.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from enum import IntEnum
 
 import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import ChunkMissingError, IntegrityError, SnapshotNotFoundError
+from cw_snapshot.storage.catalog.locations import object_sizes, read_locations
+from cw_snapshot.storage.catalog.repository import OnDamage, Repository
+from cw_snapshot.storage.errors import (
+    ChunkMissingError,
+    IntegrityError,
+    ObjectMissingError,
+    SnapshotNotFoundError,
+)
 from cw_snapshot.storage.format.chunk_ids import id_hex
-from cw_snapshot.storage.format.commit import Commit, SnapshotRef
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.format.manifest import ZERO, Manifest
-from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
+from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
+from cw_snapshot.storage.format.manifest import Manifest
+from cw_snapshot.storage.format.packs import ENTRY
+from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.read.reader import load_manifest
 
-ChunkMask = NDArray[np.bool_]
+SEARCH_CHUNKS = 8_000_000
+"""How many chunks the trees that wait for a search of the index objects may have together. More need fewer
+passes, and about 250 bytes each.
+"""
+_SMALL_GROUP = 1 << 20
+"""The size in bytes of a group's manifests up to which it is read in parallel with other groups."""
+
+
+class PackHealth(IntEnum):
+    """How far a snapshot can rely on a pack; the best is the lowest."""
+
+    LIVE = 0
+    MARKED = 1
+    LOST = 2
+    """Missing, or of the wrong size."""
 
 
 @dataclass(frozen=True)
-class SnapshotUsage:
-    """The chunks that one snapshot needs, and its sizes."""
+class StoredPacks:
+    """Tells which packs exist, and which are marked for deletion."""
+
+    repository: Repository
+    marked: Collection[str]
+    sizes: Mapping[str, int] | None = None
+    """The size of each pack, listed after the snapshots were. If None, the store is asked for each pack."""
+
+    def health(self, packs: Sequence[IndexedPack]) -> list[PackHealth]:
+        if self.sizes is None:
+            sizes = object_sizes(self.repository.backend, [layout.pack_name(pack.digest) for pack in packs])
+        else:
+            sizes = [self.sizes.get(pack.digest) for pack in packs]
+        return [
+            PackHealth.LOST if size != pack.size else PackHealth(pack.digest in self.marked)
+            for pack, size in zip(packs, sizes, strict=True)
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class PackUse:
+    """The chunks that a tree needs from one pack."""
+
+    pack: IndexedPack
+    entries: NDArray[np.int64]
+    """The chunks' positions in the pack."""
+    numbers: NDArray[np.int64]
+    """Their positions in the manifest."""
+    locations: str | None
+    """The digest of the locations that name the pack; None if it was found in the index."""
+
+
+@dataclass
+class TreeUsage:
+    """What one tree of a snapshot needs."""
 
     commit: Commit
-    chunks: ChunkMask
-    """For each chunk in the repository's index, whether the snapshot needs it."""
-    raw_bytes: int
-    """The size of all pages in the snapshot, including zero pages."""
-    zero_bytes: int
-    problems: tuple[IntegrityError, ...]
-    """The errors for those of the snapshot's manifests and chunks that are damaged or missing. If there are
-    any, the snapshot's measured sizes are incomplete.
-    """
+    node: NodeManifest
+    manifest: Manifest | None = None
+    """None if it can't be read."""
+    uses: list[PackUse] = field(default_factory=list)
+    problems: list[IntegrityError] = field(default_factory=list)
+    """The errors of a manifest, chunks or packs that are damaged or missing."""
+
+    @property
+    def locations(self) -> str | None:
+        """The digest of the tree's own locations. Older releases omit it in the commit."""
+        return self.manifest.locations if self.manifest else self.node.locations
 
 
 def scan_usage(
-    repository: Repository,
     refs: Sequence[SnapshotRef],
-    index: ChunkIndex,
-    each: Callable[[SnapshotRef, SnapshotUsage | IntegrityError], None],
+    packs: StoredPacks,
+    each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
     *,
     threads: int,
+    on_damage: OnDamage = lambda _: None,
 ) -> None:
-    """Call `each` for every snapshot, with the chunks that it needs and its sizes, or with the error if its
-    commit can't be read. The calls do not overlap.
+    """Call `each` for every tree of these snapshots, in any order, or with the error of a commit that can't
+    be read. The calls do not overlap.
 
-    A snapshot that is deleted meanwhile is left out.
+    Of a snapshot that is deleted meanwhile, trees may be left out, and no problem is reported.
+
+    :param on_damage: called with the errors of locations and index objects, which harm no snapshot.
     """
-    lock = threading.Lock()
+    scan = _Scan(packs, each, on_damage)
+    run_workers(PipelineMonitor(), refs, lambda: scan.snapshot, name="cw-survey", threads=threads)
+    scan.search()
 
-    def look(ref: SnapshotRef) -> None:
-        found: SnapshotUsage | IntegrityError
+
+_Waiting = tuple[TreeUsage, Manifest, NDArray[np.int64]]
+"""A tree, its manifest, and the positions in it of the chunks that are not found yet."""
+
+
+class _Scan:
+    def __init__(
+        self,
+        packs: StoredPacks,
+        each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+        on_damage: OnDamage,
+    ) -> None:
+        self._packs, self._repository = packs, packs.repository
+        self._each, self._on_damage = each, on_damage
+        self._lock, self._large = threading.RLock(), threading.Lock()
+        self._waiting: list[_Waiting] = []
+        self._waiting_chunks = 0
+
+    def snapshot(self, ref: SnapshotRef) -> None:
         try:
-            found = _usage(repository, repository.read_commit(ref), index)
+            commit = self._repository.read_commit(ref)
         except SnapshotNotFoundError:
             return
         except IntegrityError as error:
-            found = error
-        damaged = isinstance(found, IntegrityError) or found.problems
-        if damaged and repository.backend.head(ref.name) is None:
+            self._report(ref, error)
             return
-        with lock:
-            each(ref, found)
+        groups: dict[object, list[NodeManifest]] = {}
+        for number, node in enumerate(commit.nodes):
+            groups.setdefault(node.peers or number, []).append(node)
+        for nodes in groups.values():
+            with self._large if sum(node.size for node in nodes) > _SMALL_GROUP else nullcontext():
+                loaded: dict[str, _Locations] = {}
+                for node in nodes:
+                    self._tree(TreeUsage(commit, node), loaded)
 
-    run_workers(PipelineMonitor(), refs, lambda: look, name="cw-survey", threads=threads)
-
-
-def _usage(repository: Repository, commit: Commit, index: ChunkIndex) -> SnapshotUsage:
-    chunks = np.zeros(len(index), dtype=np.bool_)
-    problems: list[IntegrityError] = []
-    pages = zero = 0
-    for node in commit.nodes:
+    def _tree(self, tree: TreeUsage, loaded: dict[str, _Locations]) -> None:
         try:
-            manifest = load_manifest(repository, node.ref)
+            tree.manifest = manifest = load_manifest(self._repository, tree.node.ref)
         except IntegrityError as error:
-            problems.append(error)
-            continue
-        rows = index.find(manifest.chunks)
-        chunks[rows[rows >= 0]] = True
-        missing = manifest.chunks[rows < 0]
-        if len(missing):
-            name = layout.manifest_name(node.digest)
-            problems.append(
-                ChunkMissingError(
-                    name=name, count=len(missing), chunk=id_hex(missing[0]), nowhere=index.complete
+            tree.problems.append(error)
+            self._report(tree.commit.ref, tree)
+            return
+        missing = np.arange(len(manifest.chunks))
+        for digest in dict.fromkeys((tree.locations, *tree.node.peers)):
+            if digest is not None and len(missing):
+                if digest not in loaded:
+                    loaded[digest] = _Locations(digest, self._live_packs(digest))
+                missing = loaded[digest].find(manifest, missing, tree.uses)
+        if not len(missing):
+            self._report(tree.commit.ref, tree)
+            return
+        with self._lock:
+            tree.uses = [PackUse(detached(u.pack), u.entries, u.numbers, u.locations) for u in tree.uses]
+            self._waiting.append((tree, manifest, missing))
+            self._waiting_chunks += len(manifest.chunks)
+            if self._waiting_chunks >= SEARCH_CHUNKS:
+                self.search()
+
+    def _live_packs(self, locations: str) -> list[IndexedPack]:
+        try:
+            packs = read_locations(self._repository, locations)
+        except ObjectMissingError:  # a prune deletes those of a take that is slow to commit
+            return []
+        except IntegrityError as error:
+            self._on_damage(error)
+            return []
+        health = self._packs.health(packs)
+        return [pack for pack, state in zip(packs, health, strict=True) if state is PackHealth.LIVE]
+
+    def search(self) -> None:
+        """Search the index objects for what the waiting trees lack, and report these trees."""
+        waiting, self._waiting, self._waiting_chunks = self._waiting, [], 0
+        if not waiting:
+            return
+        search = _IndexSearch(self._packs, waiting, self._on_damage)
+        for tree, manifest, missing in waiting:
+            search.complete(tree, manifest, missing)
+            self._report(tree.commit.ref, tree)
+            tree.uses = []
+
+    def _report(self, ref: SnapshotRef, found: TreeUsage | IntegrityError) -> None:
+        damaged = isinstance(found, IntegrityError) or found.problems
+        if not damaged or self._repository.backend.head(ref.name) is not None:
+            with self._lock:
+                self._each(ref, found)
+
+
+class _Locations:
+    """The live packs of one tree's locations, searchable by chunk id."""
+
+    def __init__(self, digest: str, packs: Sequence[IndexedPack]) -> None:
+        self._digest, self._packs, self._index = digest, packs, ChunkIndex(packs)
+
+    def find(self, manifest: Manifest, numbers: NDArray[np.int64], uses: list[PackUse]) -> NDArray[np.int64]:
+        """Add to `uses` where the chunks at these positions of a manifest are, and return the positions of
+        those that are not here.
+        """
+        rows = self._index.find(manifest.chunks[numbers])
+        here, places = numbers[rows >= 0], self._index.locations(rows[rows >= 0])
+        for number, at in _by_value(places.pack):
+            pack = self._packs[number]
+            entries = np.searchsorted(pack.entries["offset"], places.offset[at])
+            uses.append(PackUse(pack, entries, here[at], self._digest))
+        missing: NDArray[np.int64] = numbers[rows < 0]
+        return missing
+
+
+class _IndexSearch:
+    """The most reliable copy of each chunk that some trees lack, from one pass over the index objects."""
+
+    def __init__(self, packs: StoredPacks, waiting: Sequence[_Waiting], on_damage: OnDamage) -> None:
+        self._stored = packs
+        wanted = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
+        wanted["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
+        self._wanted = ChunkIndex([IndexedPack("", 0, wanted, b"")])  # only to look up ids
+        del wanted
+        self._found: list[tuple[IndexedPack, PackHealth]] = []
+        # For each row of `_wanted`: its best copy's position in `_found` and in that pack, and its health.
+        self._holder = np.full(len(self._wanted), -1, np.int32)
+        self._entry = np.zeros(len(self._wanted), np.int32)
+        self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
+        self._nowhere: bool | None = None
+        self._pass = IndexPass(packs.repository, on_damage)
+        for batch in self._pass:
+            if batch:
+                self._consider(batch)
+
+    def _consider(self, packs: Sequence[IndexedPack]) -> None:
+        rows = self._wanted.find(np.concatenate([pack.entries["id"] for pack in packs]))
+        open_ = np.flatnonzero((rows >= 0) & (self._health[rows] > PackHealth.LIVE))
+        begins = np.cumsum([0, *(len(pack.entries) for pack in packs)])
+        hits = list(_by_value(np.searchsorted(begins, open_, "right") - 1))
+        for (number, at), health in zip(hits, self._stored.health([packs[n] for n, _ in hits]), strict=True):
+            better = open_[at][self._health[rows[open_[at]]] > health]
+            if len(better):
+                self._holder[rows[better]] = len(self._found)
+                self._entry[rows[better]] = better - begins[number]
+                self._health[rows[better]] = health
+                self._found.append((detached(packs[number]), health))
+
+    def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
+        """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
+        rows = self._wanted.find(manifest.chunks[missing])
+        for holder, at in _by_value(self._holder[rows]):
+            if holder < 0:
+                if self._nowhere is None:
+                    self._nowhere = not self._pass.unseen()
+                name, first = layout.manifest_name(tree.node.digest), id_hex(manifest.chunks[missing[at[0]]])
+                tree.problems.append(
+                    ChunkMissingError(name=name, count=len(at), chunk=first, nowhere=self._nowhere)
                 )
-            )
-        counts = _page_counts(manifest)
-        pages, zero = pages + counts[0], zero + counts[1]
-    problems += [
-        repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack])
-        for pack in np.flatnonzero(index.pack_bytes(chunks)).tolist()
-        if index.is_lost(pack)
-    ]
-    return SnapshotUsage(commit, chunks, pages * PAGE_SIZE, zero * PAGE_SIZE, tuple(problems))
+                continue
+            pack, health = self._found[holder]
+            tree.uses.append(PackUse(pack, self._entry[rows[at]].astype(np.int64), missing[at], None))
+            if health is PackHealth.LOST:
+                tree.problems.append(self._stored.repository.lost_pack_error(pack.digest, pack.size))
 
 
-def _page_counts(manifest: Manifest) -> tuple[int, int]:
-    """Return the number of all pages in a manifest, and the number of zero pages."""
-    pages = zero = 0
-    for stream in manifest.streams.values():
-        pages += int(stream.extents["pages"].sum(dtype=np.uint64))
-        zero += int(stream.extents["pages"][stream.extents["chunk"] == ZERO].sum(dtype=np.uint64))
-    return pages, zero
+def _by_value(values: NDArray[np.integer]) -> Iterator[tuple[int, NDArray[np.int64]]]:
+    """Yield each distinct value, with the ascending positions at which it occurs."""
+    if len(values):
+        order = np.argsort(values, kind="stable")
+        for at in np.split(order, np.flatnonzero(np.diff(values[order])) + 1):
+            yield int(values[at[0]]), at

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from itertools import chain
 from typing import TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     ChunkDamagedError,
@@ -25,27 +27,29 @@ from cw_snapshot.storage.errors import (
     ForeignObjectError,
     IntegrityError,
     ManifestDamagedError,
+    ObjectMissingError,
     ObjectUnreadableError,
     PackDamagedError,
     UnsupportedFormatError,
 )
 from cw_snapshot.storage.format.chunk_ids import id_hex
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.format.manifest import Manifest
-from cw_snapshot.storage.format.packs import Entries, read_footer
+from cw_snapshot.storage.format.index import IndexedPack
+from cw_snapshot.storage.format.packs import read_footer
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, EntryMask, table_of
+from cw_snapshot.storage.maintenance.index_pass import IndexPass, index_for_reading
+from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import (
     ChunkTable,
     PackRead,
     ReadLimits,
-    chunk_table,
     find_wrong_length,
     plan_reads,
     select_rows,
 )
-from cw_snapshot.storage.read.reader import ProgressCallback, ProgressCounter, load_manifest
+from cw_snapshot.storage.read.reader import ProgressCallback, ProgressCounter
 
 T = TypeVar("T")
 
@@ -63,7 +67,7 @@ class VerifyResult:
     packs: int
     """The number of indexed packs that the snapshot needs."""
     chunks: int
-    """The number of distinct chunks that the snapshot needs and that the repository's index lists."""
+    """The number of stored chunks that the snapshot needs. Groups of trees may each need their own copy."""
     chunks_read: int
     """The number of chunks that were read back, decompressed and verified."""
     bytes_read: int
@@ -91,7 +95,7 @@ class VerifyResult:
 
 
 def _concerns_index(problem: IntegrityError) -> bool:
-    return str(problem.fields.get("name")).startswith(layout.INDEXES)
+    return str(problem.fields.get("name")).startswith((layout.INDEXES, layout.LOCATIONS))
 
 
 def is_loss(problem: IntegrityError) -> bool:
@@ -114,7 +118,7 @@ def verify_snapshot(
     worker_init: Callable[[], None] | None = None,
     limits: ReadLimits | None = None,
 ) -> VerifyResult:
-    """Verify commit, manifests, index, packs and chunks of `ref`.
+    """Verify commit, manifests, locations, own index objects, packs and chunks of `ref`, one tree at a time.
 
     :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
     :param seed: selects the sample; another seed reads other chunks.
@@ -124,45 +128,61 @@ def verify_snapshot(
     """
     if not 0.0 <= share <= 1.0:
         raise UsageError(what=f"A share of {share} is not between 0 and 1.")
-    run = Verification(repository, threads, worker_init)
+    run = Verification(repository, threads, worker_init, share=share, seed=seed)
     commit = run.attempt(lambda: repository.read_commit(ref))
-    index = run.attempt(lambda: repository.load_index(on_damage=run.report))
-    if commit is not None and index is not None:
-        table = run.check_manifests(commit, index)
-        table = run.check_packs(table, index)
-        run.read_back(select_rows(table, sample(len(table), share, seed)), index, limits, progress)
+    if commit is not None:
+        run.check_indexes(commit)
+        entries = trash.read_trash(repository.backend, repository.cipher)
+        packs = StoredPacks(repository, trash.named_packs(entries))
+        scan_usage([ref], packs, lambda _, tree: run.check_tree(tree), threads=1, on_damage=run.report)
+        if run.manifests < len(commit.nodes):
+            run.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+        run.expect(limits, progress)
+        left = set(run.needed) - run.lost_packs
+        for batch in chain(run.read_locations(), IndexPass(repository, run.report)) if left else ():
+            chosen = [pack for pack in batch if pack.digest in left]
+            left.difference_update(pack.digest for pack in chosen)
+            run.check_packs(chosen, [run.needed.mask(pack) for pack in chosen])
+            if not left:
+                break
+        for digest in left:
+            run.report(ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location))
     return run.result(ref)
 
 
-def sample(count: int, share: float, seed: int) -> NDArray[np.int64]:
-    """Choose a random `share` (0 to 1) of the numbers 0 to `count` - 1, and return them in ascending order.
-    They select the chunks to read back.
-    """
-    size = math.ceil(count * share)
-    return np.sort(np.random.default_rng(seed).permutation(count)[:size])
-
-
 class Verification:
-    """Runs the checks of one verification, and collects their problems and counts."""
+    """Runs the checks of one verification, and collects their problems and counts. First every tree is
+    checked, which marks the chunks that it needs; then the packs are, a batch at a time.
+
+    :param share: the part of the chunks to read back.
+    :param seed: selects them.
+    """
 
     def __init__(
         self,
         repository: Repository,
         threads: int,
         worker_init: Callable[[], None] | None,
+        *,
+        share: float,
+        seed: int,
     ) -> None:
         self._repository = repository
         self._threads = threads
         self._worker_init = worker_init
+        self._share, self._random = share, np.random.default_rng(seed)
+        self._limits, self._meter = ReadLimits(), ProgressCounter(None, 0)
         self._lock = threading.Lock()
         self._problems: list[IntegrityError] = []
         self._harm: list[IntegrityError] = []
-        self._manifests = self._packs = self._chunks = 0
-        self.chunks_read = self.bytes_read = 0
-        self.unreadable: dict[int, bool] = {}
-        """The chunks that could not be read back. The key is the chunk's position in the list of ids that is
-        being verified (`ChunkTable.number`), and the value says whether the chunk is lost for good.
-        """
+        self._locations: dict[str, None] = {}
+        self._sampled = 0
+        self.needed = ChunkMarks()
+        self.lost_packs: set[str] = set()
+        """The digests of the needed packs that are known to be missing, or of the wrong size."""
+        self.manifests = self.packs_checked = self.chunks_checked = self.chunks_read = self.bytes_read = 0
+        self.unreadable, self.lost_chunks = ChunkMarks(), ChunkMarks()
+        """The chunks that could not be read back, and those of them that are lost for good."""
 
     def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
         """Record a problem. `harms` says whether it would make a restore fail."""
@@ -189,95 +209,91 @@ class Verification:
         return VerifyResult(
             ref=ref,
             problems=self.problems,
-            manifests=self._manifests,
-            packs=self._packs,
-            chunks=self._chunks,
+            manifests=self.manifests,
+            packs=len(self.needed),
+            chunks=self.needed.chunks,
             chunks_read=self.chunks_read,
             bytes_read=self.bytes_read,
             harm=tuple(self._harm),
         )
 
-    def check_manifests(self, commit: Commit, index: ChunkIndex) -> ChunkTable:
-        """Check that the repository's index lists every chunk that the commit's manifests need, and record a
-        problem if not. Returns the needed chunks that the index does list.
-        """
-        ids = [np.zeros((0, 4), np.uint64)]
-        rows = [np.zeros(0, np.int64)]
-        for entry in commit.nodes:
-            manifest = self.attempt(partial(load_manifest, self._repository, entry.ref))
-            if manifest is None:
-                continue
-            name = layout.manifest_name(entry.digest)
-            found = index.find(manifest.chunks)
-            self._check_chunks(name, manifest, found, index)
-            ids.append(manifest.chunks[found >= 0])
-            rows.append(found[found >= 0])
-            self._manifests += 1
-        different, first = np.unique(np.concatenate(rows), return_index=True)
-        table = chunk_table(np.concatenate(ids), first, different, index)
-        self._chunks = len(table)
-        self._packs = len(np.unique(table.pack))
-        return table
-
-    def _check_chunks(
-        self, name: str, manifest: Manifest, rows: NDArray[np.int64], index: ChunkIndex
-    ) -> None:
-        missing = manifest.chunks[rows < 0]
-        if len(missing):
-            self.report(
-                ChunkMissingError(
-                    name=name, count=len(missing), chunk=id_hex(missing[0]), nowhere=index.complete
-                )
-            )
-        known = np.flatnonzero(rows >= 0)
-        raw = np.zeros(len(rows), dtype=np.uint32)
-        raw[known] = index.locations(rows[known]).raw
-        extents = [stream.extents for stream in manifest.streams.values()]
-        wrong = find_wrong_length(extents, known, raw)
-        if wrong is not None:
-            chunk = id_hex(manifest.chunks[wrong])
-            self.report(ManifestDamagedError(name=name, what=f"chunk {chunk} has another length in its pack"))
-
-    def check_packs(self, table: ChunkTable, index: ChunkIndex) -> ChunkTable:
-        """Check that the packs of the chunks in `table` exist, and that each pack's own list of chunks agrees
-        with the index. Returns the chunks whose packs exist.
-        """
-        present = []
-        for pack in np.unique(table.pack).tolist():
-            if index.is_lost(pack):
-                self.report(self._repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack]))
-            else:
-                present.append(pack)
-        table = select_rows(table, np.flatnonzero(np.isin(table.pack, present)))
-        repository = self._repository
-
-        def check(pack: int) -> None:
-            name = layout.pack_name(index.packs[pack])
-            size = index.pack_sizes[pack]
+    def check_indexes(self, commit: Commit) -> None:
+        """Check the index objects that were written for a snapshot, unless a prune has merged them."""
+        for digest in commit.indexes:
             try:
-                footer = read_footer(repository.backend, name, size, repository.cipher)
+                self._repository.read_index(digest)
+            except ObjectMissingError:
+                continue
             except IntegrityError as problem:
-                self.report(problem, harms=not isinstance(problem, PackDamagedError))
-                return
-            first, last = np.searchsorted(table.pack, [pack, pack + 1]).tolist()
-            rows = select_rows(table, np.arange(first, last))
-            if not _footer_matches(rows, footer.entries):
-                what = "its footer does not list what the index says"
-                self.report(PackDamagedError(name=name, what=what), harms=False)
+                self.report(problem)
 
-        self._run_parallel(present, check)
-        return table
+    def check_tree(self, tree: TreeUsage | IntegrityError) -> list[IntegrityError]:
+        """Mark the chunks that a tree needs, compare their lengths with its manifest, and record and return
+        its problems.
+        """
+        problems = [tree] if isinstance(tree, IntegrityError) else [*tree.problems, *self._mark(tree)]
+        for problem in problems:
+            self.report(problem)
+            name = str(problem.fields.get("name"))
+            if name.startswith(layout.PACKS) and (digest := layout.digest_of(name)):
+                self.lost_packs.add(digest)
+        return problems
 
-    def read_back(
-        self,
-        table: ChunkTable,
-        index: ChunkIndex,
-        limits: ReadLimits | None,
-        progress: ProgressCallback | None,
-    ) -> None:
+    def _mark(self, tree: TreeUsage) -> Iterator[IntegrityError]:
+        if (manifest := tree.manifest) is None:
+            return
+        self.manifests += 1
+        raw = np.zeros(len(manifest.chunks), dtype=np.uint32)
+        for use in tree.uses:
+            self.needed.add(use.pack, use.entries)
+            raw[use.numbers] = use.pack.entries["raw"][use.entries]
+            if use.locations:
+                self._locations[use.locations] = None
+        extents = [stream.extents for stream in manifest.streams.values()]
+        if (wrong := find_wrong_length(extents, np.flatnonzero(raw), raw)) is not None:
+            what = f"chunk {id_hex(manifest.chunks[wrong])} has another length in its pack"
+            yield ManifestDamagedError(name=layout.manifest_name(tree.node.digest), what=what)
+
+    def read_locations(self) -> Iterator[list[IndexedPack]]:
+        """Yield the packs of each locations object in which a needed chunk was found."""
+        for digest in self._locations:
+            with suppress(IntegrityError):  # its snapshot was deleted meanwhile
+                yield read_locations(self._repository, digest)
+
+    def expect(self, limits: ReadLimits | None, progress: ProgressCallback | None) -> None:
+        """Prepare to read back the needed chunks. For a sample, `progress` gets an estimated total."""
+        self._limits = limits or ReadLimits()
+        self._meter = ProgressCounter(progress, math.ceil(self.needed.raw_bytes * self._share))
+
+    def check_packs(self, packs: Sequence[IndexedPack], masks: Sequence[EntryMask]) -> None:
+        """Check that the footers of these packs agree with what we were told of them, and read back the
+        sample of their flagged chunks.
+        """
+        if not packs:
+            return
+        self._run_parallel(list(packs), self._check_footer)
+        table = table_of(packs, masks)
+        self.packs_checked += len(packs)
+        self.chunks_checked += len(table)
+        size = math.ceil(self.chunks_checked * self._share) - self._sampled
+        self._sampled += size
+        if size:
+            self._read_back(packs, select_rows(table, np.sort(self._random.permutation(len(table))[:size])))
+
+    def _check_footer(self, pack: IndexedPack) -> None:
+        name = layout.pack_name(pack.digest)
+        try:
+            entries = read_footer(self._repository.backend, name, pack.size, self._repository.cipher).entries
+        except IntegrityError as problem:
+            self.report(problem, harms=not isinstance(problem, PackDamagedError))
+            return
+        if not all(np.array_equal(entries[key], pack.entries[key]) for key in ("id", "offset", "stored")):
+            what = "its footer does not list what the index says"
+            self.report(PackDamagedError(name=name, what=what), harms=False)
+
+    def _read_back(self, packs: Sequence[IndexedPack], table: ChunkTable) -> None:
         """Read, decompress and hash every chunk of `table`."""
-        meter = ProgressCounter(progress, int(table.raw.sum(dtype=np.uint64)))
-        monitor = PipelineMonitor()
+        index, monitor = index_for_reading(self._repository, packs), PipelineMonitor()
         backend = self._repository.backend.with_cancellation(monitor.failed)
         key, cipher = self._repository.config.key, self._repository.cipher
 
@@ -300,10 +316,13 @@ class Verification:
             with self._lock:
                 self.chunks_read += task.last - task.first - len(left)
                 self.bytes_read += nbytes
-                self.unreadable |= dict.fromkeys(table.number[list(left)].tolist(), lost)
-            meter.add(nbytes)
+                if left:
+                    self.unreadable.add(packs[task.pack], table.number[list(left)])
+                if left and lost:
+                    self.lost_chunks.add(packs[task.pack], table.number[list(left)])
+            self._meter.add(nbytes)
 
-        self._run_parallel(plan_reads(table, limits or ReadLimits()), read, monitor)
+        self._run_parallel(plan_reads(table, self._limits), read, monitor)
 
     def _run_parallel(
         self, items: list[T], work: Callable[[T], None], monitor: PipelineMonitor | None = None
@@ -316,18 +335,3 @@ class Verification:
             threads=self._threads,
             worker_init=self._worker_init,
         )
-
-
-def _footer_matches(table: ChunkTable, entries: Entries) -> bool:
-    """Return whether a pack's own list of chunks (its footer) includes every chunk in `table`, which holds
-    what the index says is in that pack.
-    """
-    at = np.searchsorted(entries["offset"], table.offset)
-    if (at >= len(entries)).any():
-        return False
-    found = entries[at]
-    return bool(
-        (found["offset"] == table.offset).all()
-        and (found["stored"] == table.stored).all()
-        and (found["id"] == table.ids).all()
-    )

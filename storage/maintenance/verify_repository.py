@@ -5,18 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import numpy as np
-
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.catalog.trash import read_trash
 from cw_snapshot.storage.encryption.keyring import Keyring
-from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
+from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, ObjectMissingError
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.storage.maintenance.usage import SnapshotUsage, scan_usage
-from cw_snapshot.storage.maintenance.verify import Verification, is_loss, sample
-from cw_snapshot.storage.read.read_plan import chunk_table, select_rows
-from cw_snapshot.storage.read.reader import ProgressCallback
+from cw_snapshot.storage.maintenance.index_pass import IndexPass
+from cw_snapshot.storage.maintenance.usage import PackHealth, StoredPacks, TreeUsage, scan_usage
+from cw_snapshot.storage.maintenance.verify import Verification, is_loss
 
 
 @dataclass(frozen=True)
@@ -46,7 +43,6 @@ def verify_repository(
     threads: int,
     share: float,
     seed: int = 0,
-    progress: ProgressCallback | None = None,
     worker_init: Callable[[], None] | None = None,
 ) -> RepositoryVerifyResult:
     """Verify all snapshots and all packs in the index. That includes packs that no snapshot needs, unless
@@ -54,68 +50,69 @@ def verify_repository(
 
     :param share: the part of the chunks to read back, from 0.0 (presence only) to 1.0.
     :param seed: selects the sample; another seed reads other chunks.
-    :param progress: called with the decompressed bytes read and those to read.
     :raises StoreError: the store does not answer.
     """
-    refs = repository.list_snapshots()  # before the index, which has all that they need
-    run = Verification(repository, threads, worker_init)
-    index = repository.load_index(on_damage=run.report)
+    refs = repository.list_snapshots()  # before the packs, which then include all that they need
+    run = Verification(repository, threads, worker_init, share=share, seed=seed)
+    entries = trash.read_trash(repository.backend, repository.cipher)
+    packs = StoredPacks(repository, trash.named_packs(entries), repository.list_packs())
     _, problems = Keyring(repository.backend, repository.config.repository_id).list()
-    problems += [entry.damage for entry in read_trash(repository.backend, repository.cipher) if entry.damage]
-    for problem in problems:
+    for problem in [*problems, *(entry.damage for entry in entries if entry.damage)]:
         run.report(problem)
     intact = dict.fromkeys(refs, True)
     lost: set[SnapshotRef] = set()
-    needed = np.zeros(len(index), dtype=np.bool_)
 
-    def note(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
-        problems = (usage,) if isinstance(usage, IntegrityError) else usage.problems
-        if isinstance(usage, SnapshotUsage):
-            needed[usage.chunks] = True
-        for problem in problems:
-            run.report(problem)
-        intact[ref] = not problems
+    def note(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        if problems := run.check_tree(tree):
+            intact[ref] = False
         if any(map(is_loss, problems)):
             lost.add(ref)
 
-    scan_usage(repository, refs, index, note, threads=threads)
-
-    live = np.array([index.is_live(pack) for pack in range(len(index.packs))], dtype=np.bool_)
-    every = np.arange(len(index))
-    rows = every[needed | live[index.locations(every).pack]]
-    table = run.check_packs(chunk_table(index.ids(rows), np.arange(len(rows)), rows, index), index)
-    run.read_back(select_rows(table, sample(len(table), share, seed)), index, None, progress)
-
-    if run.unreadable:
-        bad, gone = np.zeros((2, len(index)), dtype=np.bool_)
-        numbers = list(run.unreadable)
-        bad[rows[numbers]] = True
-        gone[rows[numbers]] = list(run.unreadable.values())
-
-        def judge(ref: SnapshotRef, usage: SnapshotUsage | IntegrityError) -> None:
-            if not isinstance(usage, SnapshotUsage) or (usage.chunks & bad).any():
+    def judge(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        for use in () if isinstance(tree, IntegrityError) else tree.uses:
+            if use.pack.digest in run.unreadable and run.unreadable.mask(use.pack)[use.entries].any():
                 intact[ref] = False
-            if isinstance(usage, SnapshotUsage) and (usage.chunks & gone).any():
-                lost.add(ref)
+                if run.lost_chunks.mask(use.pack)[use.entries].any():
+                    lost.add(ref)
 
-        scan_usage(repository, refs, index, judge, threads=threads)
-    # Unneeded data may have been pruned since we began.
-    garbage = {
-        layout.pack_name(index.packs[row])
-        for row in np.flatnonzero(index.pack_bytes(needed) == 0).tolist()
-        if not index.is_lost(row)
-    }
+    scan_usage(refs, packs, note, threads=threads, on_damage=run.report)
+    _check_all_packs(run, packs)
+    if run.unreadable:
+        scan_usage(refs, packs, judge, threads=threads)
+
+    def was_pruned(problem: IntegrityError) -> bool:
+        """Return whether a pack that nothing needs has been deleted since we began."""
+        name = str(problem.fields.get("name"))
+        unneeded = name.startswith(layout.PACKS) and layout.digest_of(name) not in run.needed
+        return isinstance(problem, ObjectMissingError) and unneeded
+
     return RepositoryVerifyResult(
         sound=tuple(ref for ref, whole in intact.items() if whole),
         damaged=tuple(ref for ref, whole in intact.items() if not whole),
         lost=tuple(ref for ref in intact if ref in lost),
-        problems=tuple(
-            problem
-            for problem in run.problems
-            if not (isinstance(problem, ObjectMissingError) and problem.fields["name"] in garbage)
-        ),
-        packs=len(np.unique(table.pack)),
-        chunks=len(table),
+        problems=tuple(problem for problem in run.problems if not was_pruned(problem)),
+        packs=run.packs_checked,
+        chunks=run.chunks_checked,
         chunks_read=run.chunks_read,
         bytes_read=run.bytes_read,
     )
+
+
+def _check_all_packs(run: Verification, stored: StoredPacks) -> None:
+    """Check the live packs of the index, and the needed chunks of all others."""
+    left = set(run.needed) - run.lost_packs
+    for batch in IndexPass(stored.repository, run.report):
+        packs, masks = [], []
+        for pack, health in zip(batch, stored.health(batch), strict=True):
+            if health is PackHealth.LIVE or (health is PackHealth.MARKED and pack.digest in left):
+                packs.append(pack)
+                masks.append(run.needed.mask(pack) | (health is PackHealth.LIVE))
+                left.discard(pack.digest)
+        run.check_packs(packs, masks)
+    for batch in run.read_locations() if left else ():
+        packs = [pack for pack in batch if pack.digest in left]
+        for pack in packs:  # restores find it, but those of older releases would not
+            left.discard(pack.digest)
+            name = layout.pack_name(pack.digest)
+            run.report(IndexDamagedError(name="of the repository", what=f"it lacks {name}"), harms=False)
+        run.check_packs(packs, [run.needed.mask(pack) for pack in packs])

@@ -61,9 +61,9 @@ class KnownChunks:
     """A `ChunkBroker` that answers `Claim.KNOWN` for the chunks of a tree's previous snapshot, and of its
     group's takes that did not commit. It passes the other claims on to `others`.
 
-    It relies only on packs that exist and are not marked for deletion when it is created. A `TreeWriter`
-    with this broker lists the packs that it reused in the tree's locations, and leaves hints for the next
-    take.
+    It relies only on packs that exist and are neither marked for deletion nor retired when it is created. A
+    `TreeWriter` with this broker lists the packs that it reused in the tree's locations, and leaves hints for
+    the next take.
 
     :raises StoreError: the store can't be read. Damaged objects only make the take store more.
     """
@@ -110,7 +110,9 @@ class KnownChunks:
             with suppress(IntegrityError):
                 hinted.update((pack.digest, pack) for pack in repository.read_pack_list(name))
         more = [pack for digest, pack in hinted.items() if digest not in packs and digest not in marked]
-        return [*packs.values(), *existing_packs(repository.backend, more)]
+        retired = trash.retired_packs(entries)
+        found = [*packs.values(), *existing_packs(repository.backend, more)]
+        return [pack for pack in found if pack.digest not in retired]
 
     def _list_hints(self, history: TreeHistory) -> list[str]:
         prefixes = (layout.hints_prefix(history.job, tree) for tree in {history.tree, *history.group})

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.commit import Commit, node_manifests
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.writer import TreeWriter
 from tests.cli.conftest import Run
-from tests.storage.storage_doubles import PieceSource, random_pages
+from tests.storage.storage_doubles import PieceSource, random_pages, store
 
 
 @pytest.fixture
@@ -38,6 +41,26 @@ def test_without_rules_no_snapshot_goes(run: Run, snapshot: str, newer: Commit) 
     assert len(run("list", "--json").json["snapshots"]) == 2
 
 
+def test_scheduled_prunes_take_turns(run: Run, snapshot: str) -> None:
+    assert [run("repo", "prune", "--scheduled", "--json").json["skipped"] for _ in range(2)] == [False, True]
+    assert "skipped" in run("repo", "prune", "--scheduled").out
+    assert not run("repo", "prune", "--json").json["skipped"]
+
+
+@pytest.mark.parametrize("words", [[], ["--max-unused", "10%"]])
+def test_located_packs_are_repacked_on_request(
+    run: Run, snapshot: str, repository: Path, words: list[str]
+) -> None:
+    opened = Repository.open(str(repository))
+    for pages in (1200, 600):
+        known = KnownChunks(opened, TreeHistory("half"), LocalBroker(ChunkIndex(())))
+        ref = store(opened, {"mem": [(0, random_pages(pages))]}, broker=known, memory=128 << 20, sizes=None)
+    opened.commit(job="half", incarnation=0, nodes=node_manifests(["n"], [ref], ()))
+    for path in repository.glob("packs/*/*"):
+        os.utime(path, (0, 0))
+    assert bool(run("repo", "prune", "--json", *words).json["copied_bytes"]) == bool(words)
+
+
 def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
     run("rm", "best")
     opened = Repository.open(str(repository))
@@ -60,6 +83,7 @@ def test_space_at_once(run: Run, snapshot: str, repository: Path) -> None:
         (["--keep-last", "-1"], 2, "--keep-last"),
         (["--keep-last", "1", "--time-zone", "Mars/Base"], 2, "--time-zone"),
         (["--max-unused", "110%"], 2, "--max-unused"),
+        (["--scheduled", "--keep-last", "1"], 2, "--scheduled"),
         (["--job", "llama"], 2, "--keep"),
         (["--keep-last", "1", "--job", "lama"], 6, "lama"),
     ],

@@ -45,7 +45,7 @@ def test_mark(run: Run, repository: Path) -> None:
     (repository / "index" / str(take(repository, "unindexed"))).unlink()
     done = run("repo", "verify", "--read-data", "--mark")
     assert done.code == 7
-    assert "lost/" in done.out and "unindexed/" in done.out
+    assert "lost/" in done.out and "1 of 2 snapshots are sound" in done.out and "repair-index" in done.out
     marked = {s["job"]: s["marked"] for s in run("list", "--json").json["snapshots"]}
     assert marked == {"lost": True, "unindexed": False}
     assert list((repository / "trash").iterdir()), "no take relies on it"

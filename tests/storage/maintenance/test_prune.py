@@ -36,6 +36,7 @@ from cw_snapshot.storage.encryption.keys import KeyFile
 from cw_snapshot.storage.errors import PruneRefusedError, StoreDeniedError
 from cw_snapshot.storage.format.commit import NodeManifest
 from cw_snapshot.storage.format.packs import HEADER_SIZE
+from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
 from cw_snapshot.storage.maintenance.merge_index import MAX_SMALL_INDEXES
 from cw_snapshot.storage.maintenance.repack import repack
 from cw_snapshot.storage.maintenance.stats import measure_repository
@@ -151,9 +152,9 @@ def test_a_pack_that_is_mostly_garbage_is_copied_then_marked(
     small = take(repository, {"mem": part})
     repository.delete_snapshot(big.ref)
     clock.sleep(2 * HOUR)
-    assert run_prune(repository, most_unused=1.0).copied_bytes == 0
+    assert run_prune(repository, most_unused=1.0, repack_located=True).copied_bytes == 0
     before = sum(map(len, backend.objects.values()))
-    copied = run_prune(repository, most_unused=0.0)
+    copied = run_prune(repository, most_unused=0.0, repack_located=True)
     assert copied.copied_bytes > 0
     assert copied.problems == []
     clock.sleep(DAY)
@@ -167,11 +168,11 @@ def test_chunks_that_are_longer_than_ours_are_copied_too(backend: MemoryBackend)
     repository = Repository.init(backend, chunker=SMALL_CHUNKS)
     long = replace(SMALL_CHUNKS, average=64 * 4096, maximum=128 * 4096)
     take(Repository(backend, replace(repository.config, chunker=long)), {"mem": [(0, random_pages(1000))]})
-    index = repository.load_index()
-    copied = repack(
-        repository, index, np.ones(len(index), np.bool_), index.packs, threads=1, sizes=SMALL_SIZES
-    )
-    assert copied.packs == set(index.packs)
+    packs, needed = repository.read_indexes(print), ChunkMarks()
+    for pack in packs.values():
+        needed.add(pack, np.arange(len(pack.entries)))
+    copied = repack(repository, list(packs.values()), needed, threads=1, sizes=SMALL_SIZES)
+    assert copied.packs == set(packs)
     assert copied.stored_bytes > 1000 * 4096
 
 
@@ -374,13 +375,15 @@ def test_dead_before_any_write(repository: Repository, backend: MemoryBackend, c
 
         backend.objects, backend.times, writes[0] = dict(before), dict(times), 0
         try:
-            done = run_prune(over(repository, FaultyBackend(backend, before=die)), most_unused=0.0)
+            done = run_prune(
+                over(repository, FaultyBackend(backend, before=die)), most_unused=0.0, repack_located=True
+            )
         except Dead:
             assert sound(repository), last
             clock.sleep(DAY)
-            run_prune(repository, most_unused=0.0)
+            run_prune(repository, most_unused=0.0, repack_located=True)
             clock.sleep(DAY)
-            run_prune(repository, most_unused=0.0)
+            run_prune(repository, most_unused=0.0, repack_located=True)
             assert sound(repository)
             assert set(repository.load_index().packs) == set(repository.list_packs())
             assert measure_repository(repository, threads=1).garbage_bytes == 0, (

@@ -39,7 +39,8 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.safe_commit import commit_safely
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit, tree_of
+from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, commit_safely
 
 GRACE = timedelta(seconds=2)
 TRUSTED_SECONDS = 0.3
@@ -56,7 +57,7 @@ def take_by(repository: Repository, index: ChunkIndex, data: bytes) -> ManifestR
     return store(repository, {"mem": [(0, data)]}, broker=LocalBroker(index))
 
 
-def commit(repository: Repository, index: ChunkIndex, ref: ManifestRef) -> Commit:
+def commit(repository: Repository, index: ReliedOn, ref: ManifestRef) -> Commit:
     nodes = [NodeManifest("node", ref.digest, ref.size)]
     return commit_safely(repository, relied_on=index, nodes=nodes, job="job", incarnation=0)
 
@@ -96,7 +97,8 @@ def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pyt
     def free() -> None:
         repository = Repository.open(tmp_path / "repository")
         while not stop.is_set():
-            done = prune(repository, PruneOptions(grace=GRACE, most_unused=0.3), sizes=SMALL_SIZES)
+            options = PruneOptions(grace=GRACE, most_unused=0.3, repack_located=True)
+            done = prune(repository, options, sizes=SMALL_SIZES)
             assert not done.problems
             with lock:
                 counts["deleted"] += done.deleted
@@ -133,7 +135,7 @@ def test_takes_deletions_and_two_prunes_at_once(tmp_path: Path, monkeypatch: pyt
 
 TINY = {"a": random_pages(6, 1), "ab": random_pages(6, 1) + random_pages(9, 2)}
 STEPS = ["snapshot a", "snapshot ab", "take a", "commit", "rm", "day", "prune", "prune, and meanwhile"]
-STEPS += ["interrupted ab"]
+STEPS += ["interrupted ab", "node a", "node ab", "prune everything"]
 
 
 class World:
@@ -143,7 +145,7 @@ class World:
         self.clock = clock
         self.backend = MemoryBackend(clock)
         self.repository = Repository.init(self.backend, chunker=SMALL_CHUNKS)
-        self.written: list[tuple[ChunkIndex, ManifestRef, bytes]] = []
+        self.written: list[tuple[ReliedOn, ManifestRef, bytes]] = []
         self.alive: dict[SnapshotRef, tuple[Commit, bytes]] = {}
 
     def run(self, steps: list[str]) -> None:
@@ -165,6 +167,12 @@ class World:
             index = self.repository.load_index()
             ref = store(self.repository, {"mem": [(0, TINY[which])]}, broker=LocalBroker(index), threads=1)
             self.written.append((index, ref, TINY[which]))
+        if what == "node":  # a take that knows only the previous snapshot
+            checks = NodeChecks(packs_exist=True)
+            history = TreeHistory("job", 0, tree_of(previous_commit(self.repository, "job"), 0))
+            known = KnownChunks(self.repository, history, LocalBroker(ChunkIndex(())))
+            ref = store(self.repository, {"mem": [(0, TINY[which])]}, broker=known, threads=1)
+            self.written.append((checks, ref, TINY[which]))
         if what in ("commit", "snapshot") and self.written:
             index, ref, data = self.written.pop(0)
             with suppress(PrunedMeanwhileError):
@@ -177,9 +185,9 @@ class World:
         elif what == "day":
             self.clock.sleep(DAY)
         elif what.startswith("prune"):
-            self.prune(0, [])
+            self.prune(0, [], located=which == "everything")
 
-    def prune(self, at: int, meanwhile: list[str]) -> None:
+    def prune(self, at: int, meanwhile: list[str], *, located: bool = False) -> None:
         """A prune before whose call number `at` to the store others do these steps."""
         calls = itertools.count()
 
@@ -189,7 +197,8 @@ class World:
                     self.act(step)
 
         store = FaultyBackend(self.backend, before=interrupt)
-        prune(over(self.repository, store), PruneOptions(threads=1, most_unused=0.3), sizes=SMALL_SIZES)
+        options = PruneOptions(threads=1, most_unused=0.3, repack_located=located)
+        prune(over(self.repository, store), options, sizes=SMALL_SIZES)
 
     def check(self) -> None:
         assert set(self.repository.list_snapshots()) == set(self.alive)

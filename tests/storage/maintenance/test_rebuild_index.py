@@ -17,6 +17,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import PackDamagedError
 from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
+from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 
 ONE = {"mem": [(0, random_pages(150, 1))]}
 TWO = {"mem": [(0, random_pages(100, 1) + text_pages(100, 2))]}
@@ -38,7 +39,7 @@ def test_indexes_come_back_from_the_packs(repository: Repository, backend: Memor
     assert len(indexes) == 2
     for name in indexes:
         backend.delete(name) if how == "lost" else backend.flip(name, 77)
-    assert not verify_snapshot(repository, snapshots[0].ref, threads=1).ok
+    assert verify_repository(repository, threads=1, share=0).problems
     result = rebuild_index(repository)
     assert result.packs == len(backend.names("packs/"))
     assert result.problems == ()

@@ -32,7 +32,9 @@ from cw_snapshot.storage.format.commit import Commit, NodeManifest
 from cw_snapshot.storage.format.index import encode_index
 from cw_snapshot.storage.format.packs import HEADER_SIZE
 from cw_snapshot.storage.maintenance.verify import VerifyResult, verify_snapshot
+from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 from cw_snapshot.storage.read.read_plan import ReadLimits
+from cw_snapshot.storage.read.reader import load_manifest
 
 STREAMS = {
     "one": [(0, random_pages(150, 1) + bytes(5 << 12))],
@@ -136,9 +138,10 @@ def test_damaged_index(repository: Repository, backend: MemoryBackend, made: Com
 def test_an_index_of_another_repository(repository: Repository, backend: MemoryBackend, made: Commit) -> None:
     data = encode_index([], Repository.init(MemoryBackend()).cipher)
     backend.put(f"index/{content_digest(data)}", data)
-    result = verify(repository, made)
+    assert verify(repository, made).ok, "the snapshot has no use for it"
+    result = verify_repository(repository, threads=2, share=0.0)
     assert [type(problem) for problem in result.problems] == [ForeignObjectError]
-    assert not result.harmed
+    assert result.damaged == ()
 
 
 def test_an_index_that_says_something_else_than_the_packs(
@@ -151,9 +154,11 @@ def test_an_index_that_says_something_else_than_the_packs(
     data = encode_index([replace(packs[0], entries=entries), *packs[1:]], repository.cipher)
     backend.delete(f"index/{made.indexes[0]}")
     backend.put(f"index/{content_digest(data)}", data)
-    result = verify(repository, made, share=0.0)
+    of_all = verify_repository(repository, threads=2, share=0.0)
+    backend.delete(f"locations/{load_manifest(repository, made.nodes[0].ref).locations}")
     # If the two are of different length, the manifest contradicts the index as well.
-    assert [p.message for p in result.problems if isinstance(p, PackDamagedError) and "footer" in p.message]
+    for result in (of_all, verify(repository, made, share=0.0)):
+        assert [p for p in result.problems if isinstance(p, PackDamagedError) and "footer" in p.message]
 
 
 def test_damaged_commit(repository: Repository, backend: MemoryBackend, made: Commit) -> None:

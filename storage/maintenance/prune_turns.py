@@ -1,0 +1,85 @@
+"""Letting the policy runners that share a repository take turns at pruning it.
+
+Concurrent prunes are safe, but repeat each other's work, and the one with the shortest grace period would
+abort the long takes of the others. So scheduled prunes leave empty objects, which only count by their age:
+
+    prunes/turn-<random>              a prune has begun, or still runs
+    prunes/grace-<seconds>-<random>   a runner needs this grace period
+
+Neither is a lock: if they are lost or ignored, no snapshot is harmed.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+
+from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.errors import StoreError, StoreFullError, StoreNotPermittedError
+
+TURN = timedelta(minutes=50)
+"""For how long a scheduled prune makes others skip theirs. It is less than the runners' interval."""
+_RENEWAL = TURN * 0.8
+_TURN = f"{layout.PRUNES}turn-"
+_GRACE = re.compile(rf"{layout.PRUNES}grace-(\d{{1,10}})-[0-9a-f]+", re.ASCII)
+
+
+@contextmanager
+def prune_turn(backend: Backend, grace: timedelta) -> Iterator[timedelta | None]:
+    """Ask for the turn to prune. Yield None if another scheduled prune has it, or else the grace period to
+    use: the longest that a runner has lately asked for.
+    """
+    try:
+        agreed = _ask(backend, grace)
+    except StoreFullError:  # then a prune is most needed
+        agreed = max([grace, *(_grace_of(found.name) for found in backend.list(layout.PRUNES))])
+    over = threading.Event()
+
+    def renew() -> None:
+        while not over.wait(_RENEWAL.total_seconds()):
+            with suppress(StoreError):
+                _note(backend, _TURN)
+
+    if agreed is not None:
+        threading.Thread(target=renew, name="cw-turn", daemon=True).start()
+    try:
+        yield agreed
+    finally:
+        over.set()
+
+
+def _ask(backend: Backend, grace: timedelta) -> timedelta | None:
+    now = trash.store_clock(backend)
+    ages = {found.name: timedelta(seconds=abs(now - found.modified)) for found in backend.list(layout.PRUNES)}
+    if not any(_grace_of(name) >= grace and age < TURN for name, age in ages.items()):
+        _note(backend, f"{layout.PRUNES}grace-{int(grace.total_seconds())}-")
+    if any(name.startswith(_TURN) and age < TURN for name, age in ages.items()):
+        return None
+    ours = _note(backend, _TURN)
+    rivals = [(found.modified, found.name) for found in backend.list(layout.PRUNES) if found.name not in ages]
+    if min((rival for rival in rivals if rival[1].startswith(_TURN)), default=(now, ours))[1] != ours:
+        return None
+    for name, age in ages.items():
+        # A runner renews its wish within three turns, and its last take may then still need the whole period.
+        if age < _grace_of(name) + 3 * TURN:
+            grace = max(grace, _grace_of(name))
+        else:
+            with suppress(StoreNotPermittedError):
+                backend.delete(name)
+    return max([grace, *(_grace_of(name) for _, name in rivals)])
+
+
+def _note(backend: Backend, prefix: str) -> str:
+    backend.put(name := prefix + secrets.token_hex(8), b"")
+    return name
+
+
+def _grace_of(name: str) -> timedelta:
+    match = _GRACE.fullmatch(name)
+    return timedelta(seconds=int(match[1]) if match else 0)
