@@ -41,9 +41,9 @@ from cw_snapshot.errors import CwError, ExitCode
 
 POLL_INTERVAL = timedelta(seconds=5)
 """How often the policy runner lists the running jobs and checks whether the policy file has changed."""
-PRUNE_INTERVAL = timedelta(hours=25)
-"""The interval between prunes of the repository. Each frees the unused data that the previous one marked for
-deletion, which gives a grace period of a day.
+PRUNE_INTERVAL = timedelta(hours=1)
+"""The interval between prunes of the repository. Each frees the unused data that was marked for deletion at
+least the policy file's `free_after` ago.
 """
 _POLL_CPU_DIVISOR = 100
 """The least ratio of the wait between two polls of the jobs to the CPU time of one poll. 100 keeps polling
@@ -155,6 +155,8 @@ class PolicyRunner:
     """The pod evictions and node drains seen at the last poll, as (job, incarnation, trigger), so that each
     causes only one take.
     """
+    _taking_since: dict[str, float] = field(default_factory=dict)
+    """By job id, when its take in progress began, on the monotonic clock."""
     _crowded: bool = False
     """Whether takes are starting late because too many are due at once."""
     _problems: list[str] = field(default_factory=list)
@@ -305,8 +307,8 @@ class PolicyRunner:
         if self._document.prune and (keeping := [r for r in self._rules.values() if r.retention]):
             self._load_state(REPOSITORY, now)
             self._rules[REPOSITORY] = keeping[0]
-            daily = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
-            watched[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, daily)
+            hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
+            watched[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
         for task, table in self._tables.items():
             last_runs = {job: m.last_runs[task] for job, m in self._job_states.items() if task in m.last_runs}
             table.set_jobs(watched[task], last_runs, now, log)
@@ -365,7 +367,19 @@ class PolicyRunner:
                     self._warn_if_queueing(start, now)
                 self._save(start.job, now)  # before anything happens
                 last = _LAST_TAKE if start.why in URGENT_REASONS else None
-                self._spawn(self._run_task(task, start, self._rules[start.job]), last)
+                rules = self._rules[start.job]
+                if task is PolicyTask.TAKE:
+                    self._taking_since[start.job] = now.ticks
+                elif task is PolicyTask.PRUNE:
+                    rules = replace(rules, free_after=rules.free_after + self._longest_take(now))
+                self._spawn(self._run_task(task, start, rules), last)
+
+    def _longest_take(self, now: Instant) -> timedelta:
+        """Return the full hours for which the oldest take in progress has run. A prune waits that much
+        longer, so that it does not mark what the take has stored so far.
+        """
+        seconds = now.ticks - min(self._taking_since.values(), default=now.ticks)
+        return timedelta(hours=timedelta(seconds=seconds) // timedelta(hours=1))
 
     def _warn_if_queueing(self, start: StartedRun, now: Instant) -> None:
         late = min(start.late, now.ticks - self._begun)  # earlier misses are not queueing
@@ -388,6 +402,8 @@ class PolicyRunner:
             self.deps.log(f"{start.job}: {type(error).__name__}: {error}")
             stats.record_failure(task.value, "internal", str(error))
         now = self.deps.now()
+        if task is PolicyTask.TAKE:
+            self._taking_since.pop(start.job, None)
         self._tables[task].finish_run(start.job, outcome, now)
         self._save(start.job, now)
         self._woken.set()

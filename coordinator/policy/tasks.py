@@ -110,7 +110,7 @@ class CommandTaskExecutor(TaskExecutor):
         if task is PolicyTask.TAKE:
             return await self._take(_TaskRun(task.value, job, rules, why.value, stats), why)
         if task is PolicyTask.PRUNE:
-            return await self._prune(stats)
+            return await self._prune(stats, rules.free_after)
         return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(self, words: Sequence[str], rules: JobRules) -> CommandResult:
@@ -249,9 +249,17 @@ class CommandTaskExecutor(TaskExecutor):
         code = f"{run.task}-failed" if tried else ended.error
         return await self._report_failure(run, code, message)
 
-    async def _prune(self, stats: JobStats) -> RunOutcome:
+    async def _prune(self, stats: JobStats, free_after: timedelta) -> RunOutcome:
+        words = [
+            "repo",
+            "prune",
+            "--json",
+            "--scheduled",
+            "--free-after",
+            f"{free_after.total_seconds():.0f}",
+        ]
         ended = await subprocesses.run(
-            [*LOW_PRIORITY_CLI_ARGV, "repo", "prune", "--json"], self._environment, _MAINTENANCE_TIMEOUT
+            [*LOW_PRIORITY_CLI_ARGV, *words], self._environment, _MAINTENANCE_TIMEOUT
         )
         if ended.code != ExitCode.OK:
             message = "; ".join(ended.document.get("problems", [])) or ended.message
@@ -259,8 +267,9 @@ class CommandTaskExecutor(TaskExecutor):
             self._log(f"repository: not pruned ({ended.error}): {message}")
             return RunOutcome.FAILED
         stats.failing.clear()
-        freed = ended.document.get("freed_bytes", 0)
-        self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
+        if not ended.document.get("skipped"):
+            freed = ended.document.get("freed_bytes", 0)
+            self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
         return RunOutcome.GOOD
 
     # -- telling others ----------------------------------------------------------------------

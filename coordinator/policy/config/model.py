@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.settings import parse_age, parse_duration, parse_si
 
 _SECOND = timedelta(seconds=1)
 _HOUR = timedelta(hours=1)
+FREE_AFTER = timedelta(hours=2)
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST_MTBF = timedelta(days=365_000)
 
@@ -75,6 +76,12 @@ def _web_address(value: str) -> str:
         raise ValueError(
             "is not an address such as https://host/path"
         )  # omit the value: it may hold a secret
+    return value
+
+
+def _free_after(value: timedelta) -> timedelta:
+    if value < _HOUR:
+        raise ValueError("must be at least 1h, or running takes could lose data that they rely on")
     return value
 
 
@@ -314,6 +321,10 @@ class PolicyDocument(_Section):
     parallel: Annotated[int, Field(ge=1, le=1000)] = 4
     """The maximum number of concurrent takes."""
     prune: bool = True
-    """Whether to prune the repository once a day. That happens only if some policy has retention."""
+    """Whether to prune the repository every hour. That happens only if some policy has retention."""
+    free_after: Annotated[Interval, AfterValidator(_free_after)] = FREE_AFTER
+    """The time between marking unused data for deletion and freeing it; at least 1h. The runner adds the full
+    hours for which one of its takes has been running.
+    """
     defaults: PolicyOptions = Field(default_factory=PolicyOptions)
     policies: list[JobPolicy] = Field(min_length=1)

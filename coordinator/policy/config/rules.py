@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 from cw_snapshot.coordinator import slurm_allocation
 from cw_snapshot.coordinator.kubernetes.pods import PodInfo
 from cw_snapshot.coordinator.policy.config.model import (
+    FREE_AFTER,
     DrillConfig,
     HooksConfig,
     JobSelector,
@@ -111,6 +112,8 @@ class JobRules:
     """How the job is recovered after losing a node; None unless its policy says `on_node_loss: recover`."""
     migrate: MigrateConfig | None = None
     spares: tuple[str, ...] = ()
+    free_after: timedelta = FREE_AFTER
+    """The grace period of the runner's prunes; the same for all policies of a file."""
 
     @property
     def heals_jobs(self) -> bool:
@@ -131,7 +134,11 @@ def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
     """Return each policy's rules (its fields, filled in from the file's `defaults`) by policy name, in the
     order of the policy file.
     """
-    return {policy.name: _rules(policy.name, policy, document.defaults) for policy in document.policies}
+    free_after = document.free_after
+    return {
+        policy.name: replace(_rules(policy.name, policy, document.defaults), free_after=free_after)
+        for policy in document.policies
+    }
 
 
 def _first(default: T, *given: T | None) -> T:

@@ -25,7 +25,6 @@ from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTak
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask, StateStore
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
 from cw_snapshot.coordinator.policy.runner import (
-    PRUNE_INTERVAL,
     PolicyRunner,
     PolicyRunsError,
     RunnerDeps,
@@ -41,7 +40,6 @@ from cw_snapshot.coordinator.state import make_private_dir
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.launch import LaunchedTree
-from cw_snapshot.storage.maintenance.prune import GRACE
 from tests.coordinator.policy.ward import Ward
 
 POLICY = """\
@@ -69,6 +67,7 @@ class World(TaskExecutor):
     wrong: list[str] = field(default_factory=list)
     """What stands in the way of finding jobs."""
     looks: int = 0
+    graces: list[timedelta] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.file = self.folder / "policy.yaml"
@@ -82,6 +81,8 @@ class World(TaskExecutor):
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         self.begun.append((job, why.value))
+        if task is PolicyTask.PRUNE:
+            self.graces.append(rules.free_after)
         if job in self.breaks:
             raise RuntimeError("a defect")
         try:
@@ -202,7 +203,21 @@ def test_the_repository_is_pruned_where_snapshots_are_deleted(world: World) -> N
 
     world.run(test)
     assert world.begun == [("a", "schedule"), ("_repository", "schedule")]
-    assert GRACE < PRUNE_INTERVAL, "else each comes a little too early to free anything"
+
+
+@pytest.mark.parametrize(("setting", "hours"), [("", 2), ("free_after: 24h\n", 24)])
+def test_hourly_prunes_wait_longer_beside_a_long_take(world: World, setting: str, hours: int) -> None:
+    world.job("a")
+    world.holds = {"a"}
+    world.file.write_text(f"{POLICY}    retention: {{keep_last: 1}}\n{setting}")
+
+    async def test(runner: PolicyRunner) -> None:
+        await world.until(lambda: len(world.begun) == 2)
+        runner.deps.now = lambda: Instant(Instant.now().wall + 5000, Instant.now().ticks + 5000)
+        await world.until(lambda: len(world.graces) == 2)
+
+    world.run(test)
+    assert world.graces == [timedelta(hours=hours), timedelta(hours=hours + 1)]
 
 
 def test_a_notice_takes_all_at_once(world: World) -> None:

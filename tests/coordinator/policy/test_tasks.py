@@ -213,7 +213,7 @@ def test_looking_after_snapshots(bench: Bench) -> None:
 def test_pruning(bench: Bench) -> None:
     bench.ends["repo"] = CommandResult(0, {"freed_bytes": 3 << 29})
     assert bench.do(PolicyTask.PRUNE) is RunOutcome.GOOD
-    assert bench.ran == [("repo", "prune", "--json")]
+    assert bench.ran == [("repo", "prune", "--json", "--scheduled", "--free-after", "7200")]
     assert "1.5 GiB freed" in bench.told[0]
     bench.ends["repo"] = CommandResult(7, {"problems": ["a pack is damaged"]})
     assert bench.do(PolicyTask.PRUNE) is RunOutcome.FAILED
