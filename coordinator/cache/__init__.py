@@ -1,5 +1,6 @@
 """The agents' caches of recent snapshots, which let a job recover without waiting for the store.
 
 Start with `node_cache` (the files on one node). `write_backend` fills it during a take, `read_backend` reads
-from the nearest copy, `peers` serves it to other nodes. See docs/internals/cache.md.
+from the nearest copy, `peers` serves it to other nodes. `shares` says which part of a snapshot a node holds.
+See docs/internals/cache.md.
 """

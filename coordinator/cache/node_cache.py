@@ -42,7 +42,7 @@ Space is added before it is used, so the total is never too low, whoever is kill
 is counted anew. It is deleted whenever an entry is opened or removed, which also takes in what older releases
 have written.
 """
-_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests)/[0-9a-f]{64}")
+_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests|listings)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 

@@ -31,20 +31,22 @@ _HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
 
 
 class CacheServer:
-    """Lets other nodes read this node's cache of snapshots over TCP, on a free port of `host`, until the
-    process ends.
-    """
+    """Lets other nodes read this node's cache of snapshots over TCP, on a free port of `host`."""
 
     def __init__(self, cache: NodeCache, host: str) -> None:
         self._cache = cache
         self._secret = secrets.token_bytes(32)
         family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
-        listener = socket.create_server(
+        self._listener = socket.create_server(
             address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
         )
-        self.port: int = listener.getsockname()[1]
-        self._acceptor = Acceptor(listener, self._serve, HANDSHAKE)
+        self.port: int = self._listener.getsockname()[1]
+        self._acceptor = Acceptor(self._listener, self._serve, HANDSHAKE)
         self._acceptor.start()
+
+    def close(self) -> None:
+        """Accept no more connections."""
+        self._listener.shutdown(socket.SHUT_RDWR)
 
     def key(self, job: str) -> bytes:
         return hmac.digest(self._secret, job.encode(), "sha256")

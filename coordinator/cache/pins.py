@@ -15,7 +15,7 @@ from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
 
-SCHEMA = "cw-snapshot/cache-pin/1"
+_BY_INDEX, _BY_SHARES = "cw-snapshot/cache-pin/1", "cw-snapshot/cache-pin/2"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,15 +29,26 @@ class CachePin:
     repository: str
     """The path or URL of the snapshot's repository, without the URL's options."""
     objects: dict[str, int]
-    """The size in bytes of each pack, index and manifest of the snapshot, whichever node caches it."""
+    """The size in bytes of each pack, index and manifest of the snapshot, whichever node caches it. Empty if
+    the snapshot is cached by shares.
+    """
     small: dict[str, str] = field(repr=False)
     """The small objects needed to open the snapshot without the store, by name, in base64: the repository's
-    config and keys, and the commit that the take is going to write.
+    config and keys, and the commit that the take is going to write. Of a snapshot that is cached by shares,
+    only a few nodes have the commit.
     """
+    shares: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The shares (`shares.Share`) that this node holds, by the number of their tree."""
+    trees: int = 0
+    """The number of the snapshot's trees; 0 unless it is cached by shares."""
 
     @property
     def ref(self) -> SnapshotRef:
         return SnapshotRef(self.job, self.snapshot)
+
+    @property
+    def has_commit(self) -> bool:
+        return self.ref.name in self.small
 
     def pending_commit(self, cipher: RepositoryCipher) -> Commit:
         """Decode the snapshot's commit, which may not be in the store yet.
@@ -48,7 +59,9 @@ class CachePin:
 
     def to_json(self) -> dict[str, Any]:
         body = asdict(self)
-        return {"schema": SCHEMA, "pin": body, "checksum": _checksum(body)}
+        if not self.trees:  # as older releases read it
+            del body["shares"], body["trees"]
+        return {"schema": _BY_SHARES if self.trees else _BY_INDEX, "pin": body, "checksum": _checksum(body)}
 
     @classmethod
     def from_json(cls, document: Any) -> CachePin | None:
@@ -56,7 +69,8 @@ class CachePin:
         schema version.
         """
         try:
-            intact = (document["schema"], document["checksum"]) == (SCHEMA, _checksum(document["pin"]))
+            known = document["schema"] in (_BY_INDEX, _BY_SHARES)
+            intact = known and document["checksum"] == _checksum(document["pin"])
             return cls(**document["pin"]) if intact else None
         except (KeyError, TypeError):
             return None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
 from cw_snapshot.coordinator.cache.forwarding_backend import ForwardingBackend
 from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.cache.peers import CachePeer
+from cw_snapshot.coordinator.cache.shares import HeldShare, listing_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
@@ -44,6 +48,26 @@ class CacheLocations:
     """Whether these locations cover every object that a restore needs, so that listing objects need not ask
     the store.
     """
+    listings: list[str] = field(default_factory=list)
+    """The names of those `objects` that list a share's packs. The packs are where their listing is."""
+
+    def with_shares(
+        self, shares: Iterable[HeldShare], peers: Mapping[str, tuple[str, int, str]]
+    ) -> CacheLocations:
+        """Return these locations and those of `shares`.
+
+        :param peers: as the field of that name, for at least the nodes that hold these shares.
+        """
+        objects, listings, reached = dict(self.objects), dict.fromkeys(self.listings), dict(self.peers)
+        for share in shares:
+            objects |= {name: (size, share.nodes) for name, size in share.objects.items()}
+            listings[listing_of(share.objects)] = None
+            reached |= {node: peers[node] for node in share.nodes}
+        return replace(self, peers=reached, objects=objects, listings=list(listings))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the arguments of the constructor. Older agents know all but `listings`."""
+        return {key: value for key, value in asdict(self).items() if value or key != "listings"}
 
 
 class NearestFirstBackend(ForwardingBackend):
@@ -61,12 +85,37 @@ class NearestFirstBackend(ForwardingBackend):
         self._small = {name: b64decode(text) for name, text in where.small.items()}
         self._sizes = {name: size for name, (size, _) in where.objects.items()}
         self._sizes |= {name: len(data) for name, data in self._small.items()}
+        self._holders = {name: nodes for name, (_, nodes) in where.objects.items()}
+        self._unread, self._listing_lock = list(where.listings), threading.Lock()
         self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
         self._only: Sequence[str] = ()
         self._lock = threading.Lock()
         self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
 
+    def cached_objects(self) -> Mapping[str, int]:
+        """Return the size in bytes of each object that the caches should have, by name.
+
+        :raises CwError: a share's listing can't be read.
+        """
+        with self._listing_lock:
+            while self._unread:
+                listing = self._unread.pop()
+                for name, size in json.loads(bytes(self.get_range(listing))).items():
+                    self._sizes[name] = size
+                    self._holders[name] = [*self._holders.get(name, ()), *self._holders[listing]]
+        return self._sizes
+
+    def _learn_of(self, name: str) -> None:
+        """Read the listings if `name` is that of a pack, or the start of one. The packs of a listing that
+        can't be read will come from the store.
+        """
+        while name.startswith(layout.PACKS):
+            with suppress(CwError):
+                self.cached_objects()
+                return
+
     def head(self, name: str) -> int | None:
+        self._learn_of(name)
         if name in self._sizes:
             return self._sizes[name]
         # Readers can do without these two, and must not wait for a store that the caches stand in for.
@@ -79,7 +128,9 @@ class NearestFirstBackend(ForwardingBackend):
     def list(self, prefix: str) -> Iterator[StoredObject]:
         if not self.where.whole:
             return super().list(prefix)
-        return (StoredObject(name, size, 0) for name, size in self._sizes.items() if name.startswith(prefix))
+        self._learn_of(prefix or layout.PACKS)
+        sizes = self._sizes.copy()  # another thread may be reading the listings
+        return (StoredObject(name, size, 0) for name, size in sizes.items() if name.startswith(prefix))
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
         if name in self._small:
@@ -111,7 +162,8 @@ class NearestFirstBackend(ForwardingBackend):
             yield view
 
     def _sources(self, name: str) -> Sequence[str]:
-        nodes = sorted(self.where.objects.get(name, (0, []))[1], key=lambda node: node != self._node)
+        self._learn_of(name)
+        nodes = sorted(dict.fromkeys(self._holders.get(name, ())), key=lambda node: node != self._node)
         silent = [node for node in nodes if self._peers[node].failed]
         return [*(node for node in nodes if node not in silent), _STORE, *silent]
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import mmap
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 
 from cw_snapshot.coordinator.cache.forwarding_backend import ForwardingBackend
 from cw_snapshot.coordinator.cache.node_cache import CacheEntry, is_cacheable
+from cw_snapshot.coordinator.cache.shares import Share, write_share
 from cw_snapshot.coordinator.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.pages import Bytes
 
 _POLL_SECONDS = 0.1
@@ -84,6 +86,14 @@ class WriteBehindBackend(ForwardingBackend):
             if layout.content_digest(data) == digest:
                 return data
         raise CacheDamagedError(path=self._entry.path(name))
+
+    def share(self, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
+        """List the packs of the finished tree `ref` in the cache, and return its share. That is empty if the
+        cache has failed.
+        """
+        share: Share = {}
+        self._try_cache(lambda: share.update(write_share(self._entry, ref, packs)))
+        return share
 
     def delete(self, name: str) -> None:
         def delete() -> None:

@@ -101,7 +101,7 @@ class CachedSnapshots:
         found = []
         for one in self._pinned:
             assert self._inventory is not None
-            if not (DURABLE in one.flags or one.pin.ref in durable or self._inventory.missing(one.pin)):
+            if not (DURABLE in one.flags or one.pin.ref in durable) and self._inventory.is_complete(one):
                 with suppress(IntegrityError):  # of another repository
                     found.append(one.pin.pending_commit(repository.cipher))
         bad = bad_snapshots(repository) if found else ()
@@ -148,6 +148,8 @@ class CachedSnapshots:
         """
 
         def meant(one: PinnedSnapshot) -> bool:
+            if not one.pin.has_commit:  # nothing says whose it is, and a later take removes it
+                return False
             with suppress(IntegrityError):
                 return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.cipher))
             return False

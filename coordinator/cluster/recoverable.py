@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Literal, TypeVar
 
 from cw_snapshot.coordinator.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
-from cw_snapshot.coordinator.cache.pins import CachePin, config_and_keys
+from cw_snapshot.coordinator.cache.pins import config_and_keys
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -87,8 +87,8 @@ def recovery_sources(
         settings, cluster, job, alive, patience, members=alive if members is None else members
     )
     snapshots = search.candidates()
-    with closing(search.backend()) as backend:
-        yield RecoverySources(snapshots, search.notes, CachedRepository(backend, search.opened, search.whole))
+    with search.repository() as repository:
+        yield RecoverySources(snapshots, search.notes, repository)
 
 
 def _in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
@@ -166,9 +166,7 @@ class _SnapshotSearch:
         ]
         pinned = [one for _, one in sorted(inventory.pinned.items())]
         here = [
-            p
-            for p in pinned
-            if p.pin.repository == repository_name(settings) and not inventory.missing(p.pin)
+            p for p in pinned if p.pin.repository == repository_name(settings) and inventory.is_complete(p)
         ]
         if not any(_is_kept_current(p, members) for p in here):
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
@@ -202,12 +200,18 @@ class _SnapshotSearch:
         for one in self._pinned:
             if (snapshot := one.pin.snapshot) in flagged - durable:  # it was deleted
                 continue
+            if not one.pin.has_commit:
+                if not (listing and snapshot in durable):
+                    self.notes.append(f"snapshot {snapshot} can't be used: no living node has its commit")
+                continue
             try:
                 commits[snapshot] = one.pin.pending_commit(self.opened.cipher)
             except IntegrityError as error:
                 self.notes.append(f"in the caches: {error.message}")
                 continue
-            if fault := self._locate(one, in_store=listing is not None and snapshot in durable):
+            if fault := self._locate(
+                one, commits[snapshot], in_store=listing is not None and snapshot in durable
+            ):
                 faults[snapshot] = fault
         if listing:
             self._read_commits(listing, commits, faults)
@@ -225,23 +229,27 @@ class _SnapshotSearch:
                 self.notes.append(f"snapshot {commit.snapshot} can't be used: {faults[commit.snapshot]}")
         return found
 
-    def _locate(self, one: PinnedSnapshot, *, in_store: bool) -> str:
+    def _locate(self, one: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
         """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
         if it can.
         """
-        pin, missing = one.pin, self._inventory.missing(one.pin)
+        pin, lost = one.pin, [commit.nodes[tree] for tree in one.lost_trees]
+        missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
+        # A manifest is uploaded after the rest of its share.
+        missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost}
         if missing and in_store:  # by the store's index, because a prune may have moved its chunks
             return ""
-        if missing and not self._store_has(pin, missing):
-            return f"no living node has {len(missing)} of its {len(pin.objects)} objects"
+        if missing and not self._store_has(missing):
+            whole = f"{pin.trees} trees" if lost else f"{len(pin.objects)} objects"
+            return f"no living node has {len(missing)} of its {whole}"
         config = {layout.CONFIG: self._small[layout.CONFIG]}
         self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
         return ""
 
-    def _store_has(self, pin: CachePin, names: Sequence[str]) -> bool:
+    def _store_has(self, sizes: Mapping[str, int]) -> bool:
         if listing := self._listing:
             answer = _in_daemon_thread(
-                lambda: all(listing.store.head(name) == pin.objects[name] for name in names)
+                lambda: all(listing.store.head(name) == size for name, size in sizes.items())
             )
             with suppress(*_STORE_FAILED):
                 return answer.result(_NEWER_SNAPSHOT_TIMEOUT.total_seconds())
@@ -270,11 +278,17 @@ class _SnapshotSearch:
             if isinstance(found, IntegrityError):
                 commits[ref.snapshot], faults[ref.snapshot] = placeholder_commit(ref, known), found.message
 
-    def backend(self) -> NearestFirstBackend:
+    @contextmanager
+    def repository(self) -> Iterator[CachedRepository]:
+        """Open the repository through the caches. Call it after `candidates`."""
         objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
         pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
         small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
-        return NearestFirstBackend(self._url, replace(self._inventory.locations(objects), small=small))
+        shares = [share for one in self._pinned for share in one.shares.values()]
+        others = self._inventory.locations(objects)
+        everything = replace(others, small=small).with_shares(shares, self._inventory.peers)
+        with closing(NearestFirstBackend(self._url, everything)) as backend:
+            yield CachedRepository(backend, self.opened, self.whole, others, shares)
 
 
 def _read_all(

@@ -1,53 +1,42 @@
-"""Make a take's snapshot recoverable: copy each of its packs, indexes and manifests to the caches of two
-nodes, and mark it complete there, which protects it from eviction.
+"""Make a take's snapshot recoverable: copy each tree's share (`cache/shares.py`) from its node's cache to
+that of a partner, and pin it on both, which protects it from eviction.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import replace
 
-import numpy as np
-
-from cw_snapshot.coordinator.cache.pins import CachePin, choose_replica_nodes, config_and_keys
-from cw_snapshot.coordinator.cache.read_backend import NearestFirstBackend
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of
-from cw_snapshot.coordinator.cluster.cache_inventory import SHORT_TIMEOUT, CacheInventory, ask_caches
+from cw_snapshot.coordinator.cache.pins import CachePin, config_and_keys
+from cw_snapshot.coordinator.cache.read_backend import CacheLocations
+from cw_snapshot.coordinator.cache.shares import HeldShare, Share, commit_keepers, partners
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.cache_inventory import (
+    SHORT_TIMEOUT,
+    CacheInventory,
+    EntryOnNodes,
+    ask_caches,
+)
 from cw_snapshot.coordinator.cluster.cached_snapshots import mark_caches_in_use
+from cw_snapshot.coordinator.cluster.index_replication import IndexReplication
 from cw_snapshot.coordinator.open_repository import repository_name, repository_url
-from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.take import TakenTree
+from cw_snapshot.coordinator.protocol.messages.take import PagesResult
 from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheChanges,
-    CacheEntryQuestion,
-    CacheFill,
-    CachePinning,
-    CachePut,
-    CacheQuestion,
     CacheSettle,
 )
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
-from cw_snapshot.errors import CwError, InternalError
+from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, encode_commit
-from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack, encode_index
-from cw_snapshot.storage.read.reader import load_manifest
+from cw_snapshot.storage.format.index import ChunkIndex
 
 _PARTNERS_ASKED = 4
-_PACKS_PER_INDEX = 64
-"""How many packs one object of a cached snapshot's chunk index lists. Even with the smallest chunks, such an
-object fits into a message to an agent.
-"""
-_Needs = dict[str, Counter[str]]
-"""By pack name, then by node name: how many of the pack's chunks belong to the snapshot of that
-node's tree.
-"""
 
 
 class Replication:
@@ -89,6 +78,8 @@ class Replication:
         the snapshots without a clock.
         """
         self._nodes += [node for node in others if node in inventory.limits][:1]
+        self._partner = partners(self._nodes)
+        self._know_shares = inventory.older_agents.isdisjoint(self._nodes)
         self.why_not = self._obstacle(inventory)
         """Why the snapshot won't be cached; empty if it will."""
         if not self.why_not and len(self._nodes) == 1:
@@ -108,18 +99,18 @@ class Replication:
             if node not in inventory.limits
         )
 
-    def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, TakenTree]) -> bool:
+    def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, PagesResult]) -> bool:
         """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
         Call it once all trees are in their own nodes' caches. Return whether that worked.
 
-        :param index: the chunks that the store had before this take.
+        :param index: the chunks that the store had before this take, if the take has loaded them.
         :param trees: each participant's result.
         """
         troubles = [f"{name}: {tree['uncached']}" for name, tree in trees.items() if "uncached" in tree]
+        by_manifest = {tree["manifest"]: tree.get("share", {}) for tree in trees.values()}
+        shares = [by_manifest[tree.digest] for tree in pending.nodes]
         try:
-            self.why_not = "; ".join(troubles) or self._replicate(
-                pending, index if index.packs else self._repository.load_index()
-            )
+            self.why_not = "; ".join(troubles) or self._replicate(pending, index, shares)
         except InterruptedBySignalError:
             raise
         except CwError as error:
@@ -127,103 +118,49 @@ class Replication:
         self._pinned = not self.why_not
         return self._pinned
 
-    def _replicate(self, pending: Commit, index: ChunkIndex) -> str:
-        inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT)
-        if obstacle := self._obstacle(inventory):
-            return obstacle
-        packs, needs = self._needs(pending, index, inventory)
-        sizes = {layout.pack_name(pack.digest): pack.size for pack in packs}
-        sizes |= {layout.manifest_name(tree.digest): tree.size for tree in pending.nodes}
-        sizes |= self._put_indexes(packs, inventory)
-        shares: dict[str, dict[str, int]] = {node: {} for node in self._nodes}
-        from_store: dict[str, dict[str, int]] = defaultdict(dict)
-        for name, size in sizes.items():
-            first, second = choose_replica_nodes(
-                self._nodes, inventory.having.get((name, size), ()), needs.get(name, {})
-            )
-            shares[first][name] = shares[second][name] = size
-            if (name, size) not in inventory.having:
-                from_store[first][name] = size
-        for node, share in shares.items():
-            if (needed := sum(share.values())) > inventory.limits[node]:
-                return f"the cache of {node} is too small for its share of {needed >> 20} MiB (`cache_size`)"
-        self._fill(from_store, inventory)
-        inventory.having |= {one: [node] for node, share in from_store.items() for one in share.items()}
-        self._fill(shares, inventory)
+    def _replicate(self, pending: Commit, index: ChunkIndex, shares: Sequence[Share]) -> str:
         sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
         small = {**self._small, pending.ref.name: sealed}
-        pin = CachePin(
-            self._job, pending.snapshot, repository_name(self._settings) or "", sizes, small
-        ).to_json()
-        with_trees = {tree.node for tree in pending.nodes}
-        questions: dict[str, CachePinning] = {
-            n: {
-                "step": "pin",
-                **self._own_entry,
-                "pin": pin,
-                "names": list(share),
-                "partner": n not in with_trees,
-            }
-            for n, share in shares.items()
+        pin = CachePin(self._job, pending.snapshot, repository_name(self._settings) or "", {}, small)
+        entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
+        by_shares = all(shares) and self._know_shares
+        inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
+        if obstacle := self._obstacle(inventory):
+            return obstacle
+        if not by_shares:
+            known = index if index.packs else self._repository.load_index()
+            return IndexReplication(entry, self._nodes, self._repository, inventory).run(pending, known, pin)
+        self._copy_shares(entry, pending, shares, inventory)
+        held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
+        for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
+            held[tree.node][str(number)] = held[self._partner[tree.node]][str(number)] = share
+        keepers = commit_keepers(self._nodes)
+        pins = {
+            node: replace(pin, small=small if node in keepers else self._small, shares=own, trees=len(shares))
+            for node, own in held.items()
         }
-        self._ask(questions)
+        entry.pin(pins, pending, {})
         return ""
 
-    def _needs(
-        self, pending: Commit, known: ChunkIndex, inventory: CacheInventory
-    ) -> tuple[list[IndexedPack], _Needs]:
-        """Return the packs that hold the snapshot's chunks, and which nodes need them."""
-        where = replace(inventory.locations(dict(sorted(inventory.having))), whole=True)
-        needs: _Needs = defaultdict(Counter)
-        with closing(NearestFirstBackend(repository_url(self._settings), where)) as backend:
-            cached = Repository(backend, self._repository.config)
-            new = [pack for digest in pending.indexes for pack in cached.read_index(digest)]
-            indexes = (ChunkIndex(new), known)
-            for tree in pending.nodes:
-                chunks = load_manifest(cached, tree.ref).chunks
-                for index in indexes:
-                    rows = index.find(chunks)
-                    used = np.unique(index.locations(rows[rows >= 0]).pack, return_counts=True)
-                    for pack, count in zip(*used, strict=True):
-                        needs[layout.pack_name(index.packs[pack])][tree.node] += int(count)
-                    chunks = chunks[rows < 0]
-                if len(chunks):
-                    raise InternalError(what=f"{len(chunks)} chunks of {tree.node} are in no index")
-        old = [row for row, digest in enumerate(known.packs) if layout.pack_name(digest) in needs]
-        return [*new, *known.indexed_packs(old)], needs
+    def _copy_shares(
+        self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
+    ) -> None:
+        """Have each node complete the shares of its trees, and then its partner copy them.
 
-    def _put_indexes(self, packs: Sequence[IndexedPack], inventory: CacheInventory) -> dict[str, int]:
-        """Write an index of which pack holds each of the snapshot's chunks into the caches; the store never
-        gets it. Return the size of each index object, by name.
+        A node lacks the packs that it reused but did not cache. The members of its group may have them, or
+        their partners.
         """
-        sizes = {}
-        for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
-            data = encode_index(packs[at : at + _PACKS_PER_INDEX], self._repository.cipher)
-            name, node = layout.index_name(layout.content_digest(data)), self._nodes[turn % len(self._nodes)]
-            put: CachePut = {"step": "put", **self._own_entry, "name": name, "data": b64encode(data).decode()}
-            self._ask({node: put})
-            sizes[name], inventory.having[name, len(data)] = len(data), [node]
-        return sizes
-
-    def _fill(self, shares: Mapping[str, Mapping[str, int]], inventory: CacheInventory) -> None:
-        store = repository_url(self._settings)
-        questions: dict[str, CacheFill] = {
-            n: {
-                "step": "fill",
-                **self._own_entry,
-                "store": store,
-                "where": asdict(inventory.locations(share)),
-            }
-            for n, share in shares.items()
-        }
-        self._ask(questions)
-
-    @property
-    def _own_entry(self) -> CacheEntryQuestion:
-        return {"job": self._job, "shelf": self.entry}
-
-    def _ask(self, questions: Mapping[str, CacheQuestion]) -> None:
-        answers_of(ask_caches(self._cluster, questions, deadlines.PAGES))
+        node_of = {tree.locations: tree.node for tree in pending.nodes}
+        own: dict[str, list[HeldShare]] = defaultdict(list)
+        second: dict[str, list[HeldShare]] = defaultdict(list)
+        for tree, share in zip(pending.nodes, shares, strict=True):
+            group = [tree.node, *(node_of[peer] for peer in tree.peers)]
+            near = dict.fromkeys([*group, *(self._partner[node] for node in group)])
+            own[tree.node].append(HeldShare(share, list(near)))
+            second[self._partner[tree.node]].append(HeldShare(share, [tree.node]))
+        nothing = CacheLocations(self._job, {}, {})
+        for wanted in (own, second):
+            entry.fill({node: nothing.with_shares(some, inventory.peers) for node, some in wanted.items()})
 
     def drop_older(self) -> None:
         """Remove the job's older snapshots from the caches, once this one is recoverable or the job has

@@ -22,10 +22,13 @@ from cw_snapshot.coordinator.cache.node_cache import (
     PIN,
     SUPERSEDED,
     CacheEntry,
+    CacheFullError,
     NodeCache,
 )
 from cw_snapshot.coordinator.cache.peers import CacheServer
+from cw_snapshot.coordinator.cache.pins import CachePin
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.cache.shares import is_complete, listing_of
 from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheAnswer,
     CacheEntryJson,
@@ -43,7 +46,8 @@ from cw_snapshot.storage.errors import ObjectMissingError
 
 _SWEEP_EVERY = timedelta(minutes=1)
 _IDLE_AFTER, _GONE_AFTER = timedelta(hours=1), timedelta(days=1)
-_FETCHERS = 4
+_LEAST_FETCHERS, _MOST_FETCHERS = 4, 16
+"""How many objects an agent copies at once: one for each CPU, within these bounds. Each is held in memory."""
 _servers: dict[str, CacheServer] = {}
 
 
@@ -121,12 +125,24 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
     """
     cache, job = NodeCache.of(node, settings), question["job"]
     with cache.locked():
-        entries: list[CacheEntryJson] = [
-            {"name": s.name, "pin": s.read_pin(), "flags": s.flags, "busy": s.busy, "objects": s.objects()}
-            for s in cache.entries(job)
-        ]
+        entries = [_describe(entry, brief=question.get("brief", False)) for entry in cache.entries(job)]
     server = _servers[node]
-    return {"limit": cache.limit, "port": server.port, "key": server.key(job or "").hex(), "shelves": entries}
+    key = server.key(job or "").hex()
+    return {"limit": cache.limit, "port": server.port, "key": key, "shelves": entries, "knows_shares": True}
+
+
+def _describe(entry: CacheEntry, *, brief: bool) -> CacheEntryJson:
+    pin = CachePin.from_json(document := entry.read_pin())
+    objects = entry.objects() if pin or not brief else {}
+    shares = pin.shares if pin else {}
+    return {
+        "name": entry.name,
+        "pin": document,
+        "flags": entry.flags,
+        "busy": entry.busy,
+        "objects": {} if brief and shares else objects,
+        "complete": [tree for tree, share in shares.items() if is_complete(entry, share, objects)],
+    }
 
 
 def _put(node: str, settings: Settings, question: CachePut) -> None:
@@ -140,13 +156,19 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
     """Copy the repository objects of one snapshot that this node's cache lacks into it: from other nodes'
     caches, or from the store if none has them.
     """
-    entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
-    where = CacheLocations(**question["where"])
-    with entry.in_use(), closing(NearestFirstBackend(question["store"], where)) as source:
+    cache = NodeCache.of(node, settings)
+    entry, where = cache.entry(question["job"], question["shelf"]), CacheLocations(**question["where"])
+    with entry.in_use(), closing(NearestFirstBackend(question["store"], where, node, cache)) as source:
+        wanted, present = source.cached_objects(), entry.objects()
+        if sum({**present, **wanted}.values()) > cache.limit:
+            raise CacheFullError(limit=cache.limit >> 20)
         missing = {
-            name: size for name, (size, _) in where.objects.items() if not entry.link_existing(name, size)
+            name: size
+            for name, size in wanted.items()
+            if present.get(name) != size and not entry.link_existing(name, size)
         }
-        with ThreadPoolExecutor(_FETCHERS, "cache-fill") as pool:
+        fetchers = min(max(settings.threads, _LEAST_FETCHERS), _MOST_FETCHERS)
+        with ThreadPoolExecutor(fetchers, "cache-fill") as pool:
             list(pool.map(lambda name: entry.put(name, source.get_range(name, 0, missing[name])), missing))
 
 
@@ -156,7 +178,11 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
     """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     with entry.in_use():
-        if missing := set(question["names"]) - entry.objects().keys():
+        present, pin = entry.objects(), CachePin.from_json(question["pin"])
+        shares = pin.shares.values() if pin else ()
+        missing = set(question["names"]) - present.keys()
+        missing |= {listing_of(share) for share in shares if not is_complete(entry, share, present)}
+        if missing:
             raise ObjectMissingError(name=min(missing), store="the cache")
         if question["partner"]:
             entry.set_flag(PARTNER)

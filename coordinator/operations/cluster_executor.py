@@ -176,10 +176,6 @@ class ClusterExecutor(Executor):
             operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
-        if isinstance(repository, CachedRepository) and isinstance(node_requests[0], NodeRestoreRequest):
-            common.restore.whereabouts = json.dumps(
-                asdict(repository.cache_locations(node_requests[0].snapshot))
-            )
         if isinstance(node_requests[0], NodeRestoreRequest) and self._all_speak(GROUPS_PROTOCOL):
             common.protocol = GROUPS_PROTOCOL
             restores = cast("Sequence[NodeRestoreRequest]", node_requests)
@@ -189,8 +185,12 @@ class ClusterExecutor(Executor):
             m: to_wire(node_request, self.settings, gpu=gpu)
             for m, node_request in zip(participants, node_requests, strict=True)
         }
-        for begin in begins.values():
+        for begin, node, request in zip(begins.values(), nodes, node_requests, strict=True):
             begin.MergeFrom(common)
+            if isinstance(repository, CachedRepository) and isinstance(request, NodeRestoreRequest):
+                current = self._facts[node].protocol >= GROUPS_PROTOCOL
+                where = repository.cache_locations(request.snapshot, request.manifest, knows_shares=current)
+                begin.restore.whereabouts = json.dumps(where.to_json())
         self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
         self._transport = AgentTransport(
             {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)}, begins, broker

@@ -176,7 +176,7 @@ def _take(
         if phase is Phase.UPLOAD:
             assert caches is not None and executor.op is not None
             executor.stage("replicate")
-            if caches.replicate(pending(), index, report.node_facts):
+            if caches.replicate(pending(), index, driver.result.results(take_messages.PAGES)):
                 report.recoverable_seconds = round(time.monotonic() - executor.begun, 3)
                 executor.op.recoverable(pending().snapshot, report.recoverable_seconds)
                 caches.drop_older()
@@ -260,6 +260,7 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     kept = executor.filter_findings(request.job, found)
     for name in names:
         report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
+        report.node_facts[name].pop("share", None)  # only for the caches
         resumed: PauseEndResult = {}
         for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
             resumed |= done.results(key).get(name, {})

@@ -87,7 +87,7 @@ class TreeWriter:
         self._indexes = IndexWriter(
             self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints
         )
-        self._needed: dict[str, int] = {}
+        self.needed_packs: dict[str, int] = {}
         """The size of each pack in the tree's locations, by name."""
         self._other_packs: list[IndexedPack] = []
         self._other_streams: list[StoredStream] = []
@@ -156,7 +156,7 @@ class TreeWriter:
         """Return whether the store has every pack that the tree stored or reused. Call it after `finish`, as
         late as possible before the commit (`safe_commit.NodeChecks`).
         """
-        return object_sizes(self._backend, list(self._needed)) == list(self._needed.values())
+        return object_sizes(self._backend, list(self.needed_packs)) == list(self.needed_packs.values())
 
     def close(self) -> None:
         """Abort unless finished, and wait for the threads to exit. Idempotent."""
@@ -186,7 +186,7 @@ class TreeWriter:
             streams[stream.name] = ManifestStream(stream.name, stream.size, join_zero_extents(extents))
             at += len(stream.ids)
         packs = [*packs, *(self._known.packs_with(chunks) if self._known else ())]
-        self._needed = {layout.pack_name(pack.digest): pack.size for pack in packs}
+        self.needed_packs = {layout.pack_name(pack.digest): pack.size for pack in packs}
         locations = self._indexes.write_locations(packs, self._known.old_hints if self._known else ())
         short = None
         if len(chunks) >= LARGE_MANIFEST:

@@ -337,7 +337,6 @@ class TakeParticipant(Participant):
         report.findings += node.notes
         report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
         self._note_time()
-        troubles = self._context.behind().troubles if self._context.behind else []
         result: PagesResult = {
             "manifest": manifest.digest,
             "size": manifest.size,
@@ -353,7 +352,11 @@ class TakeParticipant(Participant):
             result["sample"] = group.sample.hex()
         if self._context.behind is None:
             result["packs_exist"] = writer.packs_exist()
-        return {"uncached": troubles[0], **result} if troubles else result
+            return result
+        behind = self._context.behind()
+        if self._request.previous is not None:  # else its locations lack the packs that it reused
+            result["share"] = behind.share(manifest, writer.needed_packs)
+        return {"uncached": behind.troubles[0], **result} if behind.troubles else result
 
     def _drain_cache(self) -> take_messages.PacksChecked:
         assert self._context.behind is not None and self._writer is not None

@@ -129,6 +129,8 @@ class StoredPages(PacksChecked):
     and the time taken.
     """
 
+    share: NotRequired[dict[str, int]]
+    """The tree's share in the node's cache (`cache/shares.py`), if its locations name all its packs."""
     uncached: NotRequired[str]
     """Why some of the data could not be put into the node's cache."""
     manifest: str

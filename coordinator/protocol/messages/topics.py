@@ -161,6 +161,8 @@ class CacheLook(TypedDict):
 
     step: Literal["look"]
     job: str | None
+    brief: NotRequired[bool]
+    """Name the objects only of entries whose pins name objects too. Older agents always name all."""
 
 
 class CacheEntryQuestion(JobQuestion):
@@ -193,7 +195,9 @@ class CachePinning(CacheEntryQuestion):
     complete, and protects it from eviction.
     """
     names: list[str]
-    """The repository objects that the cache entry must hold before it is protected from eviction."""
+    """The repository objects that the cache entry must hold before it is protected from eviction, besides the
+    pin's shares.
+    """
     partner: bool
     """The node runs no tree of the job, and only keeps the second copy of another node's cached data."""
 
@@ -222,6 +226,8 @@ class CacheEntryJson(TypedDict):
     busy: bool
     objects: dict[str, int]
     """The size in bytes of each repository object in this cache entry, by name."""
+    complete: NotRequired[list[str]]
+    """The keys of those shares in the pin of which the entry has every object."""
 
 
 class CacheAnswer(TypedDict, total=False):
@@ -235,6 +241,8 @@ class CacheAnswer(TypedDict, total=False):
     """The TCP port at which other nodes read from this cache. They authenticate with the answer's `key`."""
     key: str
     shelves: list[CacheEntryJson]
+    knows_shares: bool
+    """Absent from the answers of older agents."""
 
 
 CacheQuestion = CacheLook | CachePut | CacheFill | CachePinning | CacheSettle

@@ -42,6 +42,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
         tree=request.tree,
         repository=settings.repository or "",
         protocol=service.needed_protocol(gpu=gpu),
+        uploads=settings.uploads,
     )
     if isinstance(request, NodeTakeRequest):
         if request.plan_only:

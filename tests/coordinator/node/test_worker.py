@@ -40,6 +40,12 @@ def test_the_coordinator_decides_how_much_is_carried() -> None:
         assert settings_for(wire.Begin.FromString(begin.SerializeToString()), Settings()).carry_size == size
 
 
+def test_the_coordinators_uploads_override_the_nodes_if_it_has_any() -> None:
+    for told, own, applies in (None, None, 64), (None, 8, 8), (64, 8, 64):
+        begin = to_wire(NodeTakeRequest("job"), Settings(uploads=told), gpu=False)
+        assert settings_for(begin, Settings(uploads=own)).upload_limit == applies
+
+
 class Unlucky(Participant):
     """Work that can't be undone."""
 
