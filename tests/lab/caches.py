@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 from cw_snapshot.coordinator.records.operation_records import operations_by_age, read_recoverable
@@ -21,6 +24,20 @@ from tests.s3 import servers
 from tests.s3.proxy import Fault, Proxy, Status
 
 _AWS = {**servers.KEYS, "AWS_EC2_METADATA_DISABLED": "true", "no_proxy": "*"}
+_RESTORE = """
+import json, os, sys
+from cw_snapshot.coordinator.operations import cluster_executor, executor, requests, restore
+from cw_snapshot.coordinator.cluster import recoverable
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.settings import load_settings
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+settings, nodes = load_settings(os.environ, {}), sys.argv[1:]
+agents = cluster_executor.ClusterExecutor(JobRecords(settings.state_dir), settings, nodes)
+with recoverable.recovery_sources(settings, agents.cluster, "train", nodes) as found:
+    request = requests.RestoreRequest(found.snapshots[0].commit.ref, files=FilePolicy.REWIND)
+    report = restore.restore(request, agents, found.repository, executor.NoProgress())
+print(json.dumps({**report.to_json(), "notes": found.notes}))
+"""
 
 
 def cached_cluster(
@@ -98,3 +115,9 @@ def take_until_recoverable(cluster: Cluster) -> tuple[subprocess.Popen[bytes], s
     eventually("recoverable", lambda: bool(recoverable() - before) or taking.poll() is not None)
     (snapshot,) = recoverable() - before
     return taking, snapshot
+
+
+def restore_newest(engine: Engine, *nodes: str) -> Any:
+    """Restore the job `train` as a recovery does, from the caches of these nodes and onto them."""
+    command = [sys.executable, "-I", "-c", _RESTORE, *nodes]
+    return json.loads(subprocess.check_output(command, env=engine.environment, timeout=200))

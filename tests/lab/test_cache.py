@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-import subprocess
 import sys
 from datetime import timedelta
 from typing import Any
@@ -15,7 +13,14 @@ from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
 from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
 from cw_snapshot.coordinator.settings import load_settings
 from tests.engine import Engine
-from tests.lab.caches import cache_of, cached_cluster, slow_store, store_away, take_until_recoverable
+from tests.lab.caches import (
+    cache_of,
+    cached_cluster,
+    restore_newest,
+    slow_store,
+    store_away,
+    take_until_recoverable,
+)
 from tests.lab.cluster import Cluster, by_step
 from tests.lab.conftest import MakeLab
 
@@ -25,28 +30,13 @@ ONE_EACH = ("--nproc-per-node", "1")
 _MANY_PACKS = """import os, runpy, sys
 ballast, _ = os.urandom(150 << 20), sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")"""
-_RESTORE = """
-import json, os, sys
-from cw_snapshot.coordinator.operations import cluster_executor, executor, requests, restore
-from cw_snapshot.coordinator.cluster import recoverable
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
-from cw_snapshot.coordinator.settings import load_settings
-from cw_snapshot.snapshot.files.restore.rules import FilePolicy
-settings, nodes = load_settings(os.environ, {}), sys.argv[1:]
-agents = cluster_executor.ClusterExecutor(JobRecords(settings.state_dir), settings, nodes)
-with recoverable.recovery_sources(settings, agents.cluster, "train", nodes) as found:
-    request = requests.RestoreRequest(found.snapshots[0].commit.ref, files=FilePolicy.REWIND)
-    report = restore.restore(request, agents, found.repository, executor.NoProgress())
-print(json.dumps({**report.to_json(), "notes": found.notes}))
-"""
 
 
 def roll_back(cluster: Cluster, *nodes: str) -> Any:
     """Restore the newest snapshot that these nodes and the store have. The steps must repeat exactly."""
     cluster.kill()
     before = by_step(cluster.out)
-    command = [sys.executable, "-I", "-c", _RESTORE, *nodes]
-    report = json.loads(subprocess.check_output(command, env=cluster.engine.environment, timeout=200))
+    report = restore_newest(cluster.engine, *nodes)
     cluster.wait_steps(3)
     for rank, steps in by_step(cluster.out).items():
         assert all(before[rank].get(step, value) == value for step, value in steps.items())
