@@ -45,7 +45,7 @@ class WriteBehindBackend(ForwardingBackend):
 
     def __init__(self, url: str, entry: CacheEntry, uploads: int) -> None:
         super().__init__(url)
-        self._entry = entry
+        self.entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
         self._pool = ThreadPoolExecutor(uploads, "cw-behind", initializer=yield_to_job)
@@ -65,34 +65,37 @@ class WriteBehindBackend(ForwardingBackend):
         return False
 
     def put(self, name: str, data: Bytes) -> None:
-        cached = is_cacheable(name) and self._try_cache(lambda: self._entry.put(name, data))
+        cached = is_cacheable(name) and self._try_cache(lambda: self.entry.put(name, data))
         if self.troubles and self._failures:  # it can be neither recoverable nor durable
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
             kept = bytes(data)
             self._enqueue(lambda: self._target.put(name, kept), len(kept), in_order=True)
         elif cached:
-            digest = layout.content_digest(data)
-            self._enqueue(lambda: self._target.put(name, self._read(name, digest)), len(data), in_order=False)
+            self.upload_cached(name, layout.content_digest(data), len(data))
         else:
             super().put(name, data)
 
+    def upload_cached(self, name: str, digest: str, size: int) -> None:
+        """Upload in the background a pack that is in `entry`, and whose content must have this digest."""
+        self._enqueue(lambda: self._target.put(name, self._read(name, digest)), size, in_order=False)
+
     def _read(self, name: str, digest: str) -> memoryview:
         """Map a cached pack and verify it. Copies of the packs in flight would exceed the memory budget."""
-        with suppress(OSError, ValueError), self._entry.path(name).open("rb") as file:  # ValueError: empty
+        with suppress(OSError, ValueError), self.entry.path(name).open("rb") as file:  # ValueError: empty
             data = memoryview(
                 mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
             )
             if layout.content_digest(data) == digest:
                 return data
-        raise CacheDamagedError(path=self._entry.path(name))
+        raise CacheDamagedError(path=self.entry.path(name))
 
     def share(self, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
         """List the packs of the finished tree `ref` in the cache, and return its share. That is empty if the
         cache has failed.
         """
         share: Share = {}
-        self._try_cache(lambda: share.update(write_share(self._entry, ref, packs)))
+        self._try_cache(lambda: share.update(write_share(self.entry, ref, packs)))
         return share
 
     def delete(self, name: str) -> None:
@@ -102,7 +105,7 @@ class WriteBehindBackend(ForwardingBackend):
 
         if is_cacheable(name):
             with suppress(OSError):
-                self._entry.path(name).unlink()
+                self.entry.path(name).unlink()
         self._enqueue(delete, 0, in_order=True)
 
     def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
