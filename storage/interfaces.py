@@ -22,6 +22,9 @@ class PageSource(Protocol):
 
     All three methods may block and may raise; whatever they raise aborts the whole operation and reaches its
     caller unchanged.
+
+    A source with the attribute `reads_in_any_order = True` is read by several threads at once. Without it,
+    one thread's copying limits the rate.
     """
 
     def runs(self) -> Sequence[tuple[int, int]]:
@@ -37,9 +40,9 @@ class PageSource(Protocol):
         """Fill all of `buffer` with the bytes at address `start`, or raise. The range is whole pages, within
         one of the ranges that `runs` returned.
 
-        Thread-safe. Each byte is read once, in ascending order, but reading may begin in the middle and wrap
-        around. What `buffer` held before is undefined, so a short read that is not raised becomes wrong
-        memory in a snapshot.
+        Each byte is read once. Unless the source `reads_in_any_order`, that is in ascending order, but
+        reading may begin in the middle and wrap around. What `buffer` held before is undefined, so a short
+        read that is not raised becomes wrong memory in a snapshot.
         """
         ...
 

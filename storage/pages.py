@@ -84,12 +84,3 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
                 pieces, room = [], unit
     if pieces:
         yield pieces
-
-
-def page_addresses(pieces: Sequence[Run]) -> NDArray[np.uint64]:
-    """Return the address of every page in `pieces`, which are ranges as (address, bytes), in order."""
-    starts = np.array([start for start, _ in pieces], dtype=np.uint64)
-    counts = np.array([nbytes // PAGE_SIZE for _, nbytes in pieces], dtype=np.int64)
-    firsts = np.cumsum(counts) - counts
-    within = np.arange(counts.sum(), dtype=np.int64) - np.repeat(firsts, counts)
-    return np.repeat(starts, counts) + within.astype(np.uint64) * np.uint64(PAGE_SIZE)

@@ -26,12 +26,21 @@ class PipelineMonitor:
     """
 
     def __init__(self) -> None:
-        self.changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._waiting: list[threading.Condition] = []
+        """The condition variable of each thread that is waiting now."""
+        self.changed = self.condition()
         """The condition variable whose lock protects the queues, buffer pools and other state that the worker
-        threads share. It is notified whenever something that a thread waits for may have changed.
+        threads share. Whoever changes such other state notifies it; queues and pools have their own.
         """
         self.failure: BaseException | None = None
         self._reported = False
+
+    def condition(self) -> threading.Condition:
+        """Return a new condition variable for `wait`, with the lock of `changed`. With one for each thing to
+        wait for, a change wakes only a thread that can use it.
+        """
+        return threading.Condition(self._lock)
 
     def fail(self, error: BaseException, *, reported: bool = False) -> None:
         """Record `error` as the reason to stop all threads that share this monitor, and wake them. An earlier
@@ -43,7 +52,8 @@ class PipelineMonitor:
             if self.failure is None:
                 self.failure = error
                 self._reported = reported
-            self.changed.notify_all()
+            for condition in (self.changed, *self._waiting):
+                condition.notify_all()
 
     def failed(self) -> bool:
         return self.failure is not None
@@ -77,12 +87,18 @@ class PipelineMonitor:
                 self.check()
             raise
 
-    def wait(self, ready: Callable[[], bool]) -> None:
-        """Wait until `ready()` is true. The caller holds the condition variable `changed`.
+    def wait(self, ready: Callable[[], bool], on: threading.Condition | None = None) -> None:
+        """Wait until `ready()` is true. The caller holds the lock of `changed`.
 
+        :param on: what is notified when it may have become true: one made by `condition`, or else `changed`.
         :raises StoppedError: the operation failed.
         """
-        self.changed.wait_for(lambda: self.failure is not None or ready())
+        on = on or self.changed
+        self._waiting.append(on)
+        try:
+            on.wait_for(lambda: self.failure is not None or ready())
+        finally:
+            self._waiting.remove(on)
         if self.failure is not None:
             raise StoppedError(what=_summary(self.failure)) from self.failure
 
@@ -96,11 +112,16 @@ class WorkQueue(Generic[T]):
         self._monitor = monitor
         self._items = deque(items)
         self._closed = False
+        self._idle: list[threading.Condition] = []
+        """One for each waiting reader. The last to come is woken first: its memory is still in the CPU's
+        cache, and threads that are not needed never touch theirs.
+        """
 
     def put(self, item: T) -> None:
         with self._monitor.changed:
             self._items.append(item)
-            self._monitor.changed.notify_all()
+            if self._idle:
+                self._idle.pop().notify()
 
     @property
     def empty(self) -> bool:
@@ -111,13 +132,44 @@ class WorkQueue(Generic[T]):
         """Accept no more items: readers finish when the queue is empty."""
         with self._monitor.changed:
             self._closed = True
-            self._monitor.changed.notify_all()
+            while self._idle:
+                self._idle.pop().notify()
 
     def get(self) -> T | None:
         """Wait for the next item and return it. Return None once the queue is closed and empty."""
         with self._monitor.changed:
-            self._monitor.wait(lambda: bool(self._items) or self._closed)
+            self._monitor.wait(lambda: True)  # raises after a failure
+            while not self._items and not self._closed:
+                self._sleep()
             return self._items.popleft() if self._items else None
+
+    def _sleep(self) -> None:
+        own = self._monitor.condition()
+        self._idle.append(own)
+        self._monitor.wait(lambda: own not in self._idle, own)
+
+
+class Turns:
+    """Lets threads do one step in a fixed order: turn 0, then turn 1, and so on."""
+
+    def __init__(self, monitor: PipelineMonitor) -> None:
+        self._monitor = monitor
+        self._current = 0
+        self._waiting: dict[int, threading.Condition] = {}
+
+    def wait(self, turn: int) -> None:
+        """Wait until all turns before `turn` have ended."""
+        with self._monitor.changed:
+            if self._current < turn:
+                own = self._waiting.setdefault(turn, self._monitor.condition())
+                self._monitor.wait(lambda: self._current >= turn, own)
+
+    def end(self) -> None:
+        """End the current turn."""
+        with self._monitor.changed:
+            self._current += 1
+            if following := self._waiting.pop(self._current, None):
+                following.notify_all()
 
 
 class BufferPool(Generic[T]):
@@ -129,6 +181,7 @@ class BufferPool(Generic[T]):
         self._limit = limit
         self._made = 0
         self._free: list[T] = []
+        self._freed = monitor.condition()
 
     @property
     def available(self) -> bool:
@@ -144,7 +197,7 @@ class BufferPool(Generic[T]):
 
     def take(self) -> T:
         with self._monitor.changed:
-            self._monitor.wait(lambda: self.available)
+            self._monitor.wait(lambda: self.available, self._freed)
             if self._free:
                 return self._free.pop()
             self._made += 1
@@ -169,7 +222,7 @@ class BufferPool(Generic[T]):
             while self._free and self._made > limit:
                 self._free.pop()
                 self._made -= 1
-            self._monitor.changed.notify_all()
+            self._freed.notify(len(self._free) + max(0, limit - self._made))
 
 
 class WorkerPool(Generic[T]):

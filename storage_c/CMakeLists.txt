@@ -5,7 +5,7 @@ if(NOT ZSTD_HEADER OR NOT ZSTD_LIBRARY)
 endif()
 
 # Loaded by storage/format/native.py.
-add_library(cwstorage SHARED chunk_id.c cipher.c decode.c planes.c tls_records.c)
+add_library(cwstorage SHARED chunk_id.c cipher.c cut.c decode.c encode.c planes.c tls_records.c)
 include(blake3.cmake)
 target_link_libraries(cwstorage PRIVATE ${ZSTD_LIBRARY})
 target_include_directories(cwstorage PRIVATE ${ZSTD_HEADER})
@@ -15,6 +15,6 @@ if(CW_SHIP_ZSTD)
   install(FILES ${zstd} DESTINATION cw_snapshot/native/zstd RENAME libzstd.so.1)
   set_target_properties(cwstorage PROPERTIES INSTALL_RPATH "$ORIGIN/zstd")
 endif()
-# Without it the loops are not vectorized and take three times as long.
-set_source_files_properties(planes.c PROPERTIES COMPILE_OPTIONS -O3)
+# Without it their loops are not unrolled or vectorized.
+set_source_files_properties(cut.c encode.c planes.c PROPERTIES COMPILE_OPTIONS -O3)
 install(TARGETS cwstorage LIBRARY DESTINATION cw_snapshot/native)

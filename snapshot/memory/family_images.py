@@ -138,6 +138,8 @@ class FamilyPages:
     :param release: called with each such process when its shadow is no longer needed.
     """
 
+    reads_in_any_order = True
+
     def __init__(
         self,
         family: ForkFamily,

@@ -11,14 +11,21 @@ All integers are little-endian. docs/internals/repository.md has the offsets.
 
 from __future__ import annotations
 
+import ctypes
 import secrets
 import struct
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, chain, compress
+from typing import Literal
 
 import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.encryption.cipher import SALT_SIZE, TAG_SIZE, PackCipher, RepositoryCipher
 from cw_snapshot.storage.errors import (
@@ -28,6 +35,7 @@ from cw_snapshot.storage.errors import (
     UnsupportedFormatError,
 )
 from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE
+from cw_snapshot.storage.format.native import LIBRARY, address, pack_secret
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
 
 VERSION = 1
@@ -38,25 +46,31 @@ MAX_PACK_SIZE = (1 << 32) - 1
 _MAGIC = b"CWSNPACK"
 _END_MAGIC = b"CWSNPEND"
 _HEADER = struct.Struct("<8sII")
-_ENTRY = struct.Struct("<32sQIIB7x")
 _TRAILER = struct.Struct("<QII32s8s")
 
 HEADER_SIZE = _HEADER.size
 """Size of a pack's header in bytes, not counting the encryption salt that follows it in an encrypted pack."""
-ENTRY_SIZE = _ENTRY.size
+ENTRY_SIZE = 56
 TRAILER_SIZE = _TRAILER.size
 
+_OFFSETS = {"id": 0, "offset": 32, "stored": 40, "raw": 44, "codec": 48}
 ENTRY = np.dtype(
     {
-        "names": ["id", "offset", "stored", "raw", "codec"],
+        "names": list(_OFFSETS),
         "formats": [("<u8", (4,)), "<u8", "<u4", "<u4", "u1"],
-        "offsets": [0, 32, 40, 44, 48],
+        "offsets": list(_OFFSETS.values()),
         "itemsize": ENTRY_SIZE,
     }
 )
 """The numpy dtype of one chunk's entry in the list at the end of a pack (its footer), byte for byte as
 stored.
 """
+
+_WHOLE_ENTRY, _ENTRY_ID = struct.Struct(f"{ENTRY_SIZE}s"), struct.Struct(f"32s{ENTRY_SIZE - 32}x")
+
+_fill_pack = LIBRARY.cw_fill_pack
+_fill_pack.restype = ctypes.c_bool
+_fill_pack.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_void_p, ctypes.c_size_t]
 
 Entries = NDArray[np.void]
 """The list of a pack's chunks, as an array of dtype `ENTRY`: the id, offset, sizes and codec of each."""
@@ -88,14 +102,44 @@ class Footer:
             raise damaged(name=name, what="an entry has an invalid stored size")
 
 
-@dataclass(frozen=True)
-class Frame:
-    """One compressed chunk, with its id, codec and uncompressed size."""
+def _column(entries: memoryview, name: str, kind: Literal["I", "Q"]) -> memoryview:
+    """View one field of a footer's entries, which are given as bytes, as numbers of the type `kind`."""
+    words = entries.cast(kind)
+    return words[_OFFSETS[name] // words.itemsize :: ENTRY_SIZE // words.itemsize]
 
-    chunk: bytes
-    codec: int
-    raw_size: int
-    data: Bytes
+
+class Frames:
+    """Chunks in one buffer, on their way into a pack.
+
+    It uses Python's built-in iterators, not numpy. Each step of a batch pushes numpy's code out of the CPU's
+    caches, so that even its smallest calls would hold the GIL for up to 100 µs.
+
+    :param entries: one `ENTRY` for each chunk, as bytes. Its offset is in `data`, and its stored size is
+        without encryption.
+    """
+
+    def __init__(self, data: memoryview, entries: memoryview) -> None:
+        self.data = data
+        self.entries = entries
+
+    def __len__(self) -> int:
+        return len(self.entries) // ENTRY_SIZE
+
+    def ids(self) -> list[bytes]:
+        return list(chain.from_iterable(_ENTRY_ID.iter_unpack(self.entries)))
+
+    def sizes(self, which: Literal["raw", "stored"]) -> Sequence[int]:
+        return _column(self.entries, which, "I")
+
+    def split(self, count: int) -> tuple[Frames, Frames]:
+        """Return the first `count` chunks, and the others."""
+        at = count * ENTRY_SIZE
+        return Frames(self.data, self.entries[:at]), Frames(self.data, self.entries[at:])
+
+    def select(self, wanted: Iterable[bool]) -> Frames:
+        """Return the chunks for which `wanted` is true."""
+        entries = chain.from_iterable(compress(_WHOLE_ENTRY.iter_unpack(self.entries), wanted))
+        return Frames(self.data, memoryview(bytearray().join(entries)))
 
 
 def pack_capacity(target: int, max_chunk: int, max_entries: int) -> int:
@@ -107,7 +151,7 @@ def pack_capacity(target: int, max_chunk: int, max_entries: int) -> int:
 
 
 class PackBuilder:
-    """Builds one pack in a memory buffer: `reserve` assigns each compressed chunk its place, `fill` copies it
+    """Builds one pack in a memory buffer: `reserve` assigns compressed chunks their place, `fill` copies them
     there, and `finish` ends the pack. Only `fill` is thread-safe.
     """
 
@@ -141,21 +185,30 @@ class PackBuilder:
         """The pack's footer, which lists the chunks added so far, as `read_footer` will return it."""
         return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._cipher.salt)
 
-    def reserve(self, frame: Frame) -> int:
-        """Reserve space in the pack for the next compressed chunk, and return the offset to pass to
-        `fill`.
+    def reserve(self, frames: Frames) -> tuple[int, int]:
+        """Reserve space for the first of `frames`, as many as it takes to make the pack full. Return the
+        offset to pass to `fill`, and their number.
         """
-        at = self._fill
-        stored = len(frame.data) + self._cipher.overhead
-        self._footer += _ENTRY.pack(frame.chunk, at, stored, frame.raw_size, frame.codec)
-        self._fill += stored
-        return at
+        stored = array("I", map(self._cipher.overhead.__add__, frames.sizes("stored")))
+        offsets = array("Q", accumulate(stored, initial=self._fill))
+        count = bisect_left(offsets, HEADER_SIZE + self._target)
+        count = min(count, len(frames), self._max_entries - len(self._footer) // ENTRY_SIZE)
+        if offsets[count] > len(self._buffer):
+            raise InternalError(what="a chunk does not fit into its pack's buffer")
+        entries = memoryview(bytearray(frames.entries[: count * ENTRY_SIZE]))
+        _column(entries, "offset", "Q")[:] = offsets[:count]
+        _column(entries, "stored", "I")[:] = stored[:count]
+        self._footer += entries
+        self._fill = offsets[count]
+        return offsets[0], count
 
-    def fill(self, at: int, frame: Frame) -> None:
-        """Encrypt or copy a compressed chunk into the space that `reserve` gave it in the pack. Several
-        threads may do so at once, in any order.
+    def fill(self, at: int, frames: Frames) -> None:
+        """Encrypt or copy compressed chunks into the space that `reserve` gave them in the pack, in one C
+        call without the GIL. Several threads may do so at once, in any order.
         """
-        self._cipher.encrypt(frame.data, at, self._buffer[at : at + len(frame.data) + self._cipher.overhead])
+        data, entries, secret = address(frames.data), address(frames.entries), pack_secret(self._cipher)
+        if not _fill_pack(secret, data, entries, len(frames), address(self._buffer), at):
+            raise InternalError(what="OpenSSL could not encrypt with AES-256-GCM")
 
     def finish(self) -> tuple[str, memoryview]:
         """End the pack with its list of chunks (footer) and the trailer that locates that list. Returns the

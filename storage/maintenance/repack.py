@@ -13,9 +13,9 @@ import numpy as np
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
-from cw_snapshot.storage.format.codec import Compressor
+from cw_snapshot.storage.format.compressor import Compressor, raw_frames
 from cw_snapshot.storage.format.index import IndexedPack, encode_index
-from cw_snapshot.storage.format.packs import Frame, pack_capacity
+from cw_snapshot.storage.format.packs import pack_capacity
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, table_of
 from cw_snapshot.storage.maintenance.index_pass import index_for_reading
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, run_workers
@@ -84,10 +84,9 @@ def repack(
         def copy(pack: int) -> None:
             try:
                 for read in reads[pack]:
-                    frames = []
-                    for row, chunk in fetcher.chunks(read, problems.append):
-                        codec, data = compressor.compress(memoryview(bytearray(chunk)))
-                        frames.append(Frame(table.ids[row].tobytes(), codec, len(chunk), data))
+                    intact = {row: bytes(chunk) for row, chunk in fetcher.chunks(read, problems.append)}
+                    frames = raw_frames(table.ids[list(intact)], list(intact.values()))
+                    compressor.compress(frames)
                     lanes.append(threading.current_thread().name, frames)
             except ObjectMissingError:  # another prune was faster; if not, the next scan refuses
                 return

@@ -1,105 +1,93 @@
-"""Reading the pages to store in batches of whole chunks, and putting the processed batches back in order.
+"""Reading the pages to store in batches, and cutting them into chunks.
 
-A batch is what one read fills: a pooled buffer, with the chunk boundaries in it. Several threads process the
-batches of one file or process memory (a stream), so they finish in any order. `StreamState` restores the
-address order, because that order in the packs lets a restore read sequentially.
+A batch is what one read fills: a pooled buffer of pages. Several threads process the batches of one file or
+process memory (a stream) at once. They take turns for two short steps: cutting, since a chunk may begin in
+the batch before, and getting space in a pack, since address order there lets a restore read sequentially.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import ctypes
+from array import array
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
 
+from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.format.chunk_ids import Ids, ids_from_bytes
-from cw_snapshot.storage.format.chunker import ChunkBoundaries, ChunkerParams, as_pages, find_boundaries
+from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.manifest import EXTENT, ZERO, Extents
-from cw_snapshot.storage.format.packs import Frame
+from cw_snapshot.storage.format.native import LIBRARY, address
+from cw_snapshot.storage.format.packs import ENTRY_SIZE, Frames
 from cw_snapshot.storage.interfaces import PageSource
-from cw_snapshot.storage.pages import PAGE_SIZE, Run, page_addresses, read_units
-from cw_snapshot.storage.pipeline import BufferPool
+from cw_snapshot.storage.pages import PAGE_SIZE, Run, page_buffer
+from cw_snapshot.storage.pipeline import Turns
 
 Buffer = NDArray[np.uint8]
-T = TypeVar("T")
+
+_cut = LIBRARY.cw_cut
+_cut.restype = ctypes.c_size_t
+_cut.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_bool, *3 * [ctypes.c_void_p]]
+_hash = LIBRARY.cw_hash
+_hash.restype = ctypes.c_bool
+_hash.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t]
 
 
-def buffer_size(unit: int, params: ChunkerParams) -> int:
-    """Return the size in bytes of a buffer into which `unit` bytes of pages are read for chunking. It has
-    extra room for an unfinished chunk from the end of the previous buffer, which is copied to its front.
-    """
-    return unit + params.maximum
+class BatchBuffer:
+    """Room for reading `unit` bytes of pages, and for the description of their chunks."""
+
+    def __init__(self, unit: int, params: ChunkerParams) -> None:
+        self.data = page_buffer(params.maximum + unit).data
+        """Its front is for an unfinished chunk from the end of the previous batch."""
+        self.pages = self.data[params.maximum :]
+        most = unit // PAGE_SIZE + 1
+        self.extents = memoryview(bytearray(most * EXTENT.itemsize))
+        self.entries = memoryview(bytearray(most * ENTRY_SIZE))
+
+    def read(self, source: PageSource, runs: Sequence[Run]) -> None:
+        at = 0
+        for start, nbytes in runs:
+            source.read_into(start, self.pages[at : at + nbytes])
+            at += nbytes
 
 
-@dataclass(frozen=True)
-class ChunkedBuffer:
-    """A buffer of pages and its chunk boundaries. The pages of an unfinished last chunk (from
-    `cuts.open_from` on) are repeated in the next buffer.
-    """
+class Chunker:
+    """Cuts the pages of one stream into chunks, one batch after the other."""
 
-    buffer: Buffer
-    cuts: ChunkBoundaries
+    def __init__(self, params: ChunkerParams) -> None:
+        self._carry = page_buffer(params.maximum)
+        sizes = params.average // PAGE_SIZE, params.maximum // PAGE_SIZE
+        self._state = (ctypes.c_uint64 * 6)(params.seed, *sizes, 0, 0, self._carry.ctypes.data)
+        """`struct cw_chunker` of storage_c/cut.c."""
 
-    def chunks(self) -> list[memoryview]:
-        """Return a view of each chunk's bytes, in order."""
-        data = ~self.cuts.zero
-        begins = self.cuts.first[data] * PAGE_SIZE
-        ends = begins + self.cuts.pages[data] * PAGE_SIZE
-        view = self.buffer.data
-        return [view[begin:end] for begin, end in zip(begins.tolist(), ends.tolist(), strict=True)]
+    def cut(self, buffer: BatchBuffer, runs: Sequence[Run], *, last: bool) -> tuple[bytes, Frames]:
+        """Divide the pages `runs`, which were read into `buffer`. Return the chunks and runs of zero pages as
+        the bytes of `Extents`, and the chunks alone as raw frames without ids.
 
-    @property
-    def nbytes(self) -> int:
-        """The size of the buffer's finished chunks and runs of zero pages, in bytes."""
-        return int(self.cuts.pages.sum()) * PAGE_SIZE
-
-    @property
-    def zero_bytes(self) -> int:
-        return int(self.cuts.pages[self.cuts.zero].sum()) * PAGE_SIZE
+        :param last: no adjacent pages follow. Otherwise an unfinished chunk is left to the next call.
+        """
+        table, chunks = array("Q", chain.from_iterable(runs)), ctypes.c_size_t()
+        if sum(table[1::2]) > len(buffer.pages):
+            raise InternalError(what="a batch does not fit into its buffer")
+        results = address(buffer.extents), address(buffer.entries), ctypes.byref(chunks)
+        found = _cut(self._state, address(buffer.data), table.buffer_info()[0], len(runs), last, *results)
+        extents = bytes(buffer.extents[: found * EXTENT.itemsize])
+        return extents, Frames(buffer.data, buffer.entries[: chunks.value * ENTRY_SIZE])
 
 
-def read_batches(
-    source: PageSource, runs: Sequence[Run], pool: BufferPool[Buffer], params: ChunkerParams, unit: int
-) -> Iterator[ChunkedBuffer]:
-    """Read the page ranges `runs` from `source`, `unit` bytes at a time, and yield each filled buffer with
-    its chunk boundaries.
-
-    Every buffer comes from `pool`, and the consumer must give it back there. This generator itself never
-    holds more than one.
-    """
-    left = sum(nbytes for _, nbytes in runs)
-    carry, carried, carried_from = np.empty(params.maximum, dtype=np.uint8), 0, 0
-    for pieces in read_units(runs, unit):
-        buffer = pool.take()
-        buffer[:carried] = carry[:carried]
-        fill = carried
-        for start, nbytes in pieces:
-            source.read_into(start, buffer[fill : fill + nbytes].data)
-            fill += nbytes
-            left -= nbytes
-        if carried:
-            pieces.insert(0, (carried_from, carried))
-        addresses = page_addresses(pieces)
-        cuts = find_boundaries(as_pages(buffer[:fill]), addresses, params, last=not left)
-        open_at = cuts.open_from * PAGE_SIZE
-        carried = fill - open_at
-        if carried:
-            carry[:carried] = buffer[open_at:fill]
-            carried_from = int(addresses[cuts.open_from])
-        yield ChunkedBuffer(buffer, cuts)
+def compute_ids(chunks: Frames, key: bytes) -> list[bytes]:
+    """Give each of the raw `chunks` its id, in one C call without the GIL. Return the ids."""
+    if not _hash(key, address(chunks.data), address(chunks.entries), len(chunks)):
+        raise InternalError(what="a chunk could not be hashed")
+    return chunks.ids()
 
 
-@dataclass
-class BatchResult:
-    """One buffer of pages after hashing and compression: the ids of all its chunks, and the compressed data
-    of those that must be stored.
-    """
-
-    cut: ChunkedBuffer
-    ids: bytes
-    frames: list[Frame]
+def extent_bytes(extents: bytes) -> int:
+    """Return the size of all pages in `extents`, as `Chunker.cut` returns them."""
+    return sum(memoryview(extents).cast("I")[2::4]) * PAGE_SIZE
 
 
 @dataclass(frozen=True)
@@ -135,44 +123,31 @@ def join_parts(parts: Sequence[StoredStream]) -> list[StoredStream]:
 
 @dataclass
 class StreamState:
-    """The progress of storing one file or one process's memory. Hold the lock `PipelineMonitor.changed` to
-    change it.
-    """
+    """The progress of storing one file or one process's memory."""
 
     name: str
     size: int | None
     lane: str
-    turn: int = 0
-    """How many buffers of pages of this file or process memory belong at the end of the address order,
-    although they were read first. Reading may begin in the middle, go on to the highest address, and then
-    wrap around to the lowest; this counts the buffers before the wrap.
-    """
+    cutting: Turns
+    packing: Turns
+    """The order in which the batches get space in a pack, and are added to `extents` and `ids`."""
     submitted: int = 0
-    """The number of buffers of pages queued for hashing and compression so far, which is the sequence number
-    of the next.
+    """The number of batches queued so far, which is the turn of the next."""
+    wrapped: int = 0
+    """How many batches belong at the end of the address order, although they were read first. Reading may
+    begin in the middle, go on to the highest address, and then wrap around to the lowest.
     """
-    appended: int = 0
-    """How many buffers of pages of this file or process memory have had their new chunks put into packs.
-    Buffers go into packs in the order in which they were read, so this is also the sequence number of the
-    next one.
-    """
-    waiting: dict[int, BatchResult] = field(default_factory=dict)
-    """The buffers of pages that are hashed and compressed, but wait for their turn to go into a pack, by
-    sequence number.
-    """
-    cuts: list[ChunkBoundaries] = field(default_factory=list)
+    readers: int = 0
+    """The number of worker threads that are reading from the source. Hold `PipelineMonitor.changed`."""
+    read_error: BaseException | None = None
+    """What the source raised in a worker thread."""
+    extents: list[bytes] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
 
     def stored(self) -> StoredStream:
-        """Return the stream's runs of pages and chunk ids in address order. Call it once all is appended."""
-        extents = np.zeros(sum(len(cuts.first) for cuts in self.cuts), dtype=EXTENT)
-        if len(extents):
-            ordered = self._in_address_order(self.cuts)
-            extents["start"] = np.concatenate([cuts.start for cuts in ordered])
-            extents["pages"] = np.concatenate([cuts.pages for cuts in ordered])
-            extents["chunk"][np.concatenate([cuts.zero for cuts in ordered])] = ZERO
-        ids = ids_from_bytes(b"".join(self._in_address_order(self.ids)))
-        return StoredStream(self.name, self.size, extents, ids)
-
-    def _in_address_order(self, batches: list[T]) -> list[T]:
-        return batches[self.turn :] + batches[: self.turn]
+        """Return the stream's runs of pages and chunk ids in address order. Call it once all is in packs."""
+        extents, ids = (
+            bytearray().join(parts[self.wrapped :] + parts[: self.wrapped])
+            for parts in (self.extents, self.ids)
+        )
+        return StoredStream(self.name, self.size, np.frombuffer(extents, EXTENT), ids_from_bytes(ids))

@@ -10,16 +10,16 @@ Uploader threads and buffers are created only while all others are in use, so a 
 
 from __future__ import annotations
 
+import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.encryption.cipher import PackCipher, RepositoryCipher
 from cw_snapshot.storage.format.index import IndexedPack
-from cw_snapshot.storage.format.packs import Frame, PackBuilder
+from cw_snapshot.storage.format.packs import Frames, PackBuilder
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
 from cw_snapshot.storage.write.batches import Buffer
 
@@ -30,11 +30,15 @@ takes 0.4 s to reach S3.
 
 
 class _OpenPack:
-    def __init__(self, buffer: Buffer, cipher: PackCipher, target: int, max_entries: int) -> None:
+    def __init__(
+        self, buffer: Buffer, cipher: PackCipher, target: int, max_entries: int, filled: threading.Condition
+    ) -> None:
         self.buffer = buffer
         self.builder = PackBuilder(buffer.data, cipher, target=target, max_entries=max_entries)
         self.filling = 0
         """The number of threads that are copying compressed chunks into the pack."""
+        self.filled = filled
+        """Notified when that number becomes 0."""
 
 
 class PackUploader:
@@ -73,27 +77,32 @@ class PackUploader:
         self._uploaders = uploaders
         self._threads = ThreadPoolExecutor(uploaders, "cw-upload", self._run, (worker_init,))
 
-    def append(self, lane: str, frames: Iterable[Frame]) -> None:
+    def append(self, lane: str, frames: Frames, placed: Callable[[], None] = lambda: None) -> None:
         """Put the compressed chunks `frames`, in order, into the packs of `lane`, a group of data that is
         stored together. Waits while all pack buffers are being uploaded.
 
         The chunks have been copied when this returns, so the caller may reuse their buffer.
+
+        :param placed: called once all have their places, before the last are copied. Chunks that are appended
+            from then on lie behind them.
         """
-        rest = deque(frames)
-        while rest:
+        if not frames:
+            placed()
+        while frames:
             with self._monitor.changed:
                 pack = self._pack_of(lane)
-                rooms = []
-                while rest and not pack.builder.full:
-                    rooms.append((pack.builder.reserve(rest[0]), rest.popleft()))
+                at, count = pack.builder.reserve(frames)
                 pack.filling += 1
                 if pack.builder.full:
                     self._close_pack(lane)
-            for at, frame in rooms:  # encrypts without blocking other threads
-                pack.builder.fill(at, frame)
+            part, frames = frames.split(count)
+            if not frames:
+                placed()
+            pack.builder.fill(at, part)
             with self._monitor.changed:
                 pack.filling -= 1
-                self._monitor.changed.notify_all()
+                if not pack.filling:
+                    pack.filled.notify()
 
     @property
     def backlogged(self) -> bool:
@@ -127,7 +136,8 @@ class PackUploader:
         while lane not in self._open:
             if self._buffers.available:
                 cipher = self._cipher.for_new_pack()
-                self._open[lane] = _OpenPack(self._buffers.take(), cipher, self._target, self._max_entries)
+                buffer, filled = self._buffers.take(), self._monitor.condition()
+                self._open[lane] = _OpenPack(buffer, cipher, self._target, self._max_entries, filled)
             elif self._no_upload_pending():
                 self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
             else:
@@ -153,7 +163,7 @@ class PackUploader:
 
     def _upload(self, pack: _OpenPack) -> None:
         with self._monitor.changed:
-            self._monitor.wait(lambda: not pack.filling)
+            self._monitor.wait(lambda: not pack.filling, pack.filled)
         digest, data = pack.builder.finish()
         self._backend.put(pack_name(digest), data)
         footer = pack.builder.footer
@@ -161,5 +171,6 @@ class PackUploader:
         with self._monitor.changed:
             self._stored.append(stored)
             del self._pending[pack]
-        self._buffers.give(pack.buffer)
+            self._buffers.give(pack.buffer)
+            self._monitor.changed.notify_all()  # at most one thread for each stream waits for a pack
         self._on_stored(stored)

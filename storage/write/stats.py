@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
+from operator import add
 
 
 @dataclass(frozen=True)
@@ -28,5 +29,4 @@ class WriteStats:
     new_chunks: int = 0
 
     def plus(self, other: WriteStats) -> WriteStats:
-        names = (field.name for field in fields(self))
-        return WriteStats(**{name: getattr(self, name) + getattr(other, name) for name in names})
+        return WriteStats(*map(add, vars(self).values(), vars(other).values()))

@@ -1,43 +1,50 @@
 """Turning files and process memories (streams) into packs in the store.
 
-    caller's thread   read a buffer of pages, find its chunks             (buffers from a pool)
-    worker threads    hash, ask the `ChunkBroker` which chunks we must store, compress those
-                      append them to the stream's open pack, in the order read
+    caller's thread   divide the pages into batches, each with a buffer from a pool
+    worker threads    read a batch, cut it into chunks, hash them
+                      ask the `ChunkBroker` which chunks we must store
+                      compress those, and encrypt them into the stream's open pack, in the order read
     uploader threads  hash and store full packs
 
-The result is plain data, from which `writer.py` makes the index and the manifest.
+Each step is one call without the GIL for a whole batch (storage_c/). A source that must be read in order is
+read by the caller's thread. The result is plain data, from which `writer.py` makes the index and the
+manifest.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import compress, repeat
+from operator import is_
 
 import numpy as np
 
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import MemoryBudgetError, StoppedError
-from cw_snapshot.storage.format.chunk_ids import chunk_id
 from cw_snapshot.storage.format.chunker import ChunkerParams
-from cw_snapshot.storage.format.codec import Compressor
 from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.storage.format.compressor import Compressor
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.manifest import (
     check_stream_name,
 )
-from cw_snapshot.storage.format.packs import Frame, pack_capacity
+from cw_snapshot.storage.format.packs import pack_capacity
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
-from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, page_buffer, split_runs
-from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, WorkerPool, WorkQueue
+from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, read_units, split_runs
+from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, Turns, WorkerPool, WorkQueue
 from cw_snapshot.storage.write.batches import (
-    BatchResult,
+    BatchBuffer,
     Buffer,
-    ChunkedBuffer,
+    Chunker,
     StoredStream,
     StreamState,
-    buffer_size,
-    read_batches,
+    compute_ids,
+    extent_bytes,
 )
 from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.storage.write.stats import WriteStats
@@ -47,8 +54,8 @@ from cw_snapshot.storage.write.stats import WriteStats
 class WriterSizes:
     """The sizes of a writer's reads and packs. Only tests need other values than the defaults."""
 
-    read_unit: int = 8 << 20
-    """Bytes that are read and chunked at once; whole pages."""
+    read_unit: int = 16 << 20
+    """Bytes that are read and chunked at once; whole pages. Each batch holds the GIL for a fixed time."""
     pack_target: int = 32 << 20
     """The size in bytes of compressed chunks at which a pack is closed and uploaded."""
     pack_entries: int = 8192
@@ -65,10 +72,20 @@ class BufferCounts:
     packs: int
 
 
-_BATCHES_PER_THREAD = 4
-"""The most buffers of pages for each thread that hashes and compresses: one is processed, one is being
-filled, and two wait. More would stay unused.
+_SPARE_BATCHES = 2
+"""Buffers of pages beyond one for each thread that hashes and compresses: one is being filled, and one waits.
+More would only push each other out of the CPU's cache.
 """
+
+_SPARE_THREADS = 2
+"""Threads beyond one for each CPU that we may use, for while others wait for a claim or their turn. More
+would finish nothing sooner, and each needs a buffer.
+"""
+
+
+def _batch_cost(sizes: WriterSizes, params: ChunkerParams) -> int:
+    """Return the bytes of a `BatchBuffer`, with its thread's room for a chunk's planes and zstd's output."""
+    return sizes.read_unit + 3 * params.maximum
 
 
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
@@ -77,26 +94,31 @@ def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, thread
     compressing threads can't use that many buffers. The rest goes to packs, which queue up when the store is
     slow.
 
-    A read buffer is charged at twice its size, to allow for the compressed copies of its chunks.
 
     :raises MemoryBudgetError: not even the minimum fits.
     """
-    batch = 2 * buffer_size(sizes.read_unit, params)
+    batch = _batch_cost(sizes, params)
     pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    packs = max(2, budget // 2 // pack)
+    packs = max(2, min(budget // 2, budget - 2 * batch) // pack)
     batches = (budget - packs * pack) // batch
     if batches < 2:
         needed = 2 * (pack + batch)
         raise MemoryBudgetError(given=budget >> 20, needed=-(-needed >> 20))
-    batches = min(batches, _BATCHES_PER_THREAD * threads)
+    batches = min(batches, threads + _SPARE_BATCHES)
     return BufferCounts(batches=batches, packs=(budget - batches * batch) // pack)
 
 
 @dataclass(frozen=True)
-class _QueuedBatch:
+class _Batch:
     stream: StreamState
-    sequence: int
-    cut: ChunkedBuffer
+    turn: int
+    chunker: Chunker
+    runs: Sequence[Run]
+    last: bool
+    """Whether the pages that are read next are not the ones behind these."""
+    buffer: BatchBuffer
+    source: PageSource | None
+    """Where the worker must read the pages; None if they are in `buffer` already."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +156,7 @@ class StreamWriter:
 
         :param monitor: holds the first error. The caller may fail it to stop the writer.
         :param on_stored: called by the uploading threads with each pack that is durable.
-        :param threads: threads that hash and compress.
+        :param threads: the most threads that read, hash and compress.
         :param memory: bytes for buffers; the manifest's tables (48 bytes per chunk) come on top.
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
             ascending numbers. It must be quick.
@@ -148,15 +170,13 @@ class StreamWriter:
         self._progress = progress
         self._sizes = sizes = sizes or WriterSizes()
         self._params = params = repository.config.chunker
+        threads = min(threads, len(os.sched_getaffinity(0)) + _SPARE_THREADS)
         counts = divide_memory(memory, sizes, params, threads)
-        batch_size = buffer_size(sizes.read_unit, params)
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
         self._memory, self._threads = memory, threads
-        self._batch_cost, self._pack_cost = 2 * batch_size, pack_size
+        self._batch_cost, self._pack_cost = _batch_cost(sizes, params), pack_size
 
-        self._buffers: BufferPool[Buffer] = BufferPool(
-            monitor, lambda: page_buffer(batch_size), counts.batches
-        )
+        self._buffers = BufferPool(monitor, lambda: BatchBuffer(sizes.read_unit, params), counts.batches)
         self._packs: BufferPool[Buffer] = BufferPool(
             monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
         )
@@ -171,7 +191,7 @@ class StreamWriter:
             on_stored=on_stored,
             worker_init=worker_init,
         )
-        self._batches: WorkQueue[_QueuedBatch] = WorkQueue(monitor)
+        self._batches: WorkQueue[_Batch] = WorkQueue(monitor)
         self._workers = WorkerPool(
             monitor,
             self._batches,
@@ -183,6 +203,7 @@ class StreamWriter:
         self._names: set[str] = set()
         self._streams: list[StreamState] = []
         self._reading = 0
+        self._read_ended = monitor.condition()
         self._finished = False
         self._stats = WriteStats()
 
@@ -202,10 +223,7 @@ class StreamWriter:
         Buffers beyond the new budget are freed once their content is stored.
         """
         memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
-        try:
-            counts = divide_memory(memory, self._sizes, self._params, self._threads)
-        except MemoryBudgetError:  # with small packs, half of the minimum is too little for reading
-            counts = BufferCounts(batches=2, packs=2)
+        counts = divide_memory(memory, self._sizes, self._params, self._threads)
         self._buffers.resize(counts.batches)
         self._packs.resize(counts.packs)
 
@@ -222,20 +240,21 @@ class StreamWriter:
         :param begin: where reading begins, as a share of the pages from 0 to 1; it wraps around. Sources that
             have much in common should begin at different places, so that they share the work of storing it.
         """
+        stream = StreamState(name, size, lane, cutting=Turns(self._monitor), packing=Turns(self._monitor))
         with self._monitor.reporting():
             self._monitor.check()
-            stream = self._begin(name, lane, size)
+            self._begin(name)
             try:
-                runs = source.runs()
-                check_runs(runs)
-                pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
-                earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
-                self._read(stream, source, later)
-                stream.turn = stream.submitted
-                self._read(stream, source, earlier)
+                with self._monitor.reporting():  # after an error, no worker begins to read
+                    self._read(stream, source, begin)
                 source.finish()
+            except StoppedError:
+                if (error := stream.read_error) and error is self._monitor.failure:
+                    raise error from error.__cause__
+                raise
             finally:
                 with self._monitor.changed:
+                    self._read_ended.wait_for(lambda: not stream.readers)
                     self._reading -= 1
             with self._monitor.changed:
                 self._streams.append(stream)
@@ -269,7 +288,7 @@ class StreamWriter:
 
     # --- the stages -------------------------------------------------------------------------
 
-    def _begin(self, name: str, lane: str, size: int | None) -> StreamState:
+    def _begin(self, name: str) -> None:
         try:
             check_stream_name(name)
         except ValueError as error:
@@ -279,74 +298,89 @@ class StreamWriter:
                 raise InternalError(what=f'stream "{name}" was added twice, or to a finished tree')
             self._names.add(name)
             self._reading += 1
-        return StreamState(name=name, size=size, lane=lane)
 
-    def _read(self, stream: StreamState, source: PageSource, runs: Sequence[Run]) -> None:
-        for found in read_batches(source, runs, self._buffers, self._params, self._sizes.read_unit):
-            self._batches.put(_QueuedBatch(stream, stream.submitted, found))
-            stream.submitted += 1
+    def _read(self, stream: StreamState, source: PageSource, begin: float) -> None:
+        """Queue all pages of `source` as batches, and return once they have been read."""
+        runs = source.runs()
+        check_runs(runs)
+        pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
+        earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
+        unit, chunker = self._sizes.read_unit, Chunker(self._params)
+        by_workers = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
+        for part in (later, earlier):
+            stream.wrapped = stream.submitted
+            for pieces in read_units(part, unit):
+                buffer, last = self._buffers.take(), sum(pieces[-1]) == sum(part[-1])
+                if not by_workers:
+                    buffer.read(source, pieces)
+                unread = source if by_workers else None
+                self._batches.put(_Batch(stream, stream.submitted, chunker, pieces, last, buffer, unread))
+                stream.submitted += 1
+        if by_workers:
+            stream.cutting.wait(stream.submitted)
 
-    def _chunk_worker(self) -> Callable[[_QueuedBatch], None]:
-        compressor = Compressor()
+    def _chunk_worker(self) -> Callable[[_Batch], None]:
+        return partial(self._store, Compressor())
 
-        def work(batch: _QueuedBatch) -> None:
-            result = self._process(batch.cut, compressor)
-            self._append(batch.stream, batch.sequence, result)
+    def _store(self, compressor: Compressor, batch: _Batch) -> None:
+        """Take one batch through all steps, in one thread, so that it stays in that CPU's cache.
 
-        return work
-
-    def _process(self, found: ChunkedBuffer, compressor: Compressor) -> BatchResult:
-        """Hash the chunks in one buffer of pages, ask the `ChunkBroker` which of them this writer must store,
-        and compress those. The compressed data may point into that buffer.
+        Waiting for a turn can't deadlock: batches leave the queue in order, so each earlier one has a thread.
         """
-        key = self._repository.config.key
-        chunks = found.chunks()
-        ids = [chunk_id(chunk, key) for chunk in chunks]
+        stream = batch.stream
+        if batch.source is not None:
+            with self._using_source(stream):
+                batch.buffer.read(batch.source, batch.runs)
+        stream.cutting.wait(batch.turn)
+        extents, chunks = batch.chunker.cut(batch.buffer, batch.runs, last=batch.last)
+        stream.cutting.end()
+
+        ids = compute_ids(chunks, self._repository.config.key)
         claims = self._broker.claim(ids) if ids else ()
-        effort = self._compression.effort(uploads_wait=self._lanes.backlogged)
-        frames = []
-        size = dict.fromkeys(Claim, 0)
-        for chunk, data, claim in zip(ids, chunks, claims, strict=True):
-            size[claim] += len(data)
-            if claim is Claim.YOURS:
-                codec, stored = compressor.compress(data, effort)
-                frames.append(Frame(chunk, codec, len(data), stored))
+        if len(claims) != len(ids):
+            raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
+        frames = chunks.select(map(is_, claims, repeat(Claim.YOURS)))
+        compressor.compress(frames, self._compression.effort(uploads_wait=self._lanes.backlogged))
+        seen, data, new = extent_bytes(extents), sum(chunks.sizes("raw")), sum(frames.sizes("raw"))
+        known = sum(compress(chunks.sizes("raw"), map(is_, claims, repeat(Claim.KNOWN))))
         self._count(
             WriteStats(
-                seen_bytes=found.nbytes,
-                zero_bytes=found.zero_bytes,
-                known_bytes=size[Claim.KNOWN],
-                peer_bytes=size[Claim.PEER],
-                new_bytes=size[Claim.YOURS],
-                stored_bytes=sum(len(frame.data) for frame in frames),
-                chunks=len(ids),
+                seen_bytes=seen,
+                zero_bytes=seen - data,
+                known_bytes=known,
+                peer_bytes=data - known - new,
+                new_bytes=new,
+                stored_bytes=sum(frames.sizes("stored")),
+                chunks=len(chunks),
                 new_chunks=len(frames),
             )
         )
-        return BatchResult(found, b"".join(ids), frames)
 
-    def _append(self, stream: StreamState, sequence: int, result: BatchResult) -> None:
-        """Append the compressed chunks of one buffer of pages (`result`) to packs, in the order in which the
-        buffers of its file or process memory were read.
+        stream.packing.wait(batch.turn)
+        stream.extents.append(extents)
+        stream.ids.append(b"".join(ids))
+        self._lanes.append(stream.lane, frames, placed=stream.packing.end)
+        self._buffers.give(batch.buffer)
 
-        If an earlier buffer is not in a pack yet, `result` is left waiting, and the thread that appends the
-        earlier one appends it too. Only one thread appends at a time, because the counter `stream.appended`
-        advances only after a buffer's chunks are in a pack. Few results can wait, since each holds one of a
-        limited number of buffers.
+    @contextmanager
+    def _using_source(self, stream: StreamState) -> Iterator[None]:
+        """Keep `add_stream` from returning during the block, since its caller then closes the source.
+
+        :raises StoppedError: the writer has failed, so it may have returned already.
         """
         with self._monitor.changed:
-            stream.waiting[sequence] = result
-        while True:
+            self._monitor.wait(lambda: True)
+            stream.readers += 1
+        try:
+            yield
+        except BaseException as error:
+            stream.read_error = error
+            self._monitor.fail(error, reported=True)  # by this stream's `add_stream`
+            raise
+        finally:
             with self._monitor.changed:
-                following = stream.waiting.pop(stream.appended, None)
-            if following is None:
-                return
-            self._lanes.append(stream.lane, following.frames)
-            with self._monitor.changed:
-                stream.cuts.append(following.cut.cuts)
-                stream.ids.append(following.ids)
-                stream.appended += 1
-            self._buffers.give(following.cut.buffer)
+                stream.readers -= 1
+                self._read_ended.notify_all()
 
     def _count(self, more: WriteStats) -> None:
         with self._monitor.changed:

@@ -8,7 +8,6 @@ from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.pages import (
     PAGE_SIZE,
     check_runs,
-    page_addresses,
     page_buffer,
     read_units,
     round_up,
@@ -59,9 +58,6 @@ def test_units_cover_the_runs_in_order(shape: list[tuple[int, int]], unit: int) 
     assert all(sum(n for _, n in pieces) == unit * PAGE_SIZE for pieces in units[:-1])
     assert all(sum(n for _, n in pieces) <= unit * PAGE_SIZE for pieces in units)
     expected = [start + at for start, n in runs for at in range(0, n, PAGE_SIZE)]
-    assert [address for pieces in units for address in page_addresses(pieces).tolist()] == expected
-
-
-def test_addresses_at_the_end_of_the_space() -> None:
-    last = (1 << 64) - PAGE_SIZE
-    assert page_addresses([(last, PAGE_SIZE)]).tolist() == [last]
+    assert [
+        start + at for pieces in units for start, n in pieces for at in range(0, n, PAGE_SIZE)
+    ] == expected

@@ -11,11 +11,13 @@ from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.pipeline import (
     BufferPool,
     PipelineMonitor,
+    Turns,
     WorkerPool,
     WorkQueue,
     run_with_prefetch,
     run_workers,
 )
+from tests.engine import eventually
 
 
 class Broken(Exception):  # noqa: N818
@@ -228,3 +230,34 @@ def test_a_failure_ahead_or_behind_stops_both(where: str) -> None:
             PipelineMonitor(), range(100_000), fetch, lambda: work, name="t", fetchers=2, threads=2
         )
     assert len(done) < 100_000
+
+
+def test_turns_are_taken_in_order_whoever_comes_first() -> None:
+    monitor = PipelineMonitor()
+    turns, order = Turns(monitor), []
+
+    def take(turn: int) -> None:
+        turns.wait(turn)
+        order.append(turn)
+        turns.end()
+
+    run_workers(monitor, range(15, -1, -1), lambda: take, name="test", threads=16)
+    assert order == list(range(16))
+
+
+def test_an_item_wakes_one_thread_and_it_is_the_last_that_worked() -> None:
+    monitor = PipelineMonitor()
+    queue: WorkQueue[int] = WorkQueue(monitor)
+    names: list[str] = []
+
+    def work(_: int) -> None:
+        names.append(threading.current_thread().name)
+
+    workers = WorkerPool(monitor, queue, lambda: work, name="test", threads=16)
+    for item in range(10):
+        eventually("all wait", lambda: len(queue._idle) == 16)
+        queue.put(item)
+    eventually("all are done", lambda: len(names) == 10)
+    queue.close()
+    workers.join()
+    assert len(set(names)) == 1

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import threading
 from bisect import bisect_right
 from pathlib import Path
 from typing import Protocol
@@ -35,8 +36,11 @@ class FileBytes:
     2000 images.
     """
 
+    reads_in_any_order = True
+
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._opening = threading.Lock()
         self._fd = -1
         self.size = path.stat().st_size
 
@@ -50,8 +54,9 @@ class FileBytes:
         return PageFile(os.open(self._path, os.O_RDONLY), [(0, whole)] if whole else [])
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        if self._fd < 0:
-            self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+        with self._opening:
+            if self._fd < 0:
+                self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         done = 0
         while done < len(buffer):
             count = os.preadv(self._fd, [buffer[done:]], start + done)
@@ -71,6 +76,8 @@ class FileBytes:
 class CopiedPages:
     """The pages of a process, copied into our memory while it was stopped. This is the fallback if no shadow
     can be made. The stop lasts as long as the copy, at 1 to 1.4 GiB/s."""
+
+    reads_in_any_order = True
 
     def __init__(self, pages: ProcessPages) -> None:
         self._runs = pages.runs()

@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 from storage_doubles import SMALL_CHUNKS, Pieces, PieceSource, random_pages
 from storage_strategies import pieces
 
-from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE, ChunkerParams, as_pages, find_boundaries
-from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
-from cw_snapshot.storage.write.batches import buffer_size, read_batches
+from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE, ChunkerParams
+from cw_snapshot.storage.format.manifest import EXTENT, ZERO
+from cw_snapshot.storage.format.packs import ENTRY
+from cw_snapshot.storage.pages import PAGE_SIZE, read_units
+from cw_snapshot.storage.write.batches import BatchBuffer, Chunker, extent_bytes
 
 Found = list[tuple[int, bytes | int]]
 """(address, bytes of a chunk, or number of ZERO pages)."""
@@ -21,28 +22,29 @@ Found = list[tuple[int, bytes | int]]
 def cuts_of(stream: Pieces, unit_pages: int, params: ChunkerParams = SMALL_CHUNKS) -> Found:
     """All extents of a stream that is read in units of `unit_pages`; adjacent ZERO runs joined."""
     unit = unit_pages * PAGE_SIZE
-    pool = BufferPool(PipelineMonitor(), lambda: np.empty(buffer_size(unit, params), np.uint8), 1)
-    found: Found = []
-    for part in read_batches(PieceSource(stream), PieceSource(stream).runs(), pool, params, unit):
-        chunks = iter(part.chunks())
-        for start, count, zero in zip(
-            part.cuts.start.tolist(), part.cuts.pages.tolist(), part.cuts.zero.tolist(), strict=True
-        ):
-            if not zero:
-                found.append((start, bytes(next(chunks))))
-                continue
-            if found and isinstance(found[-1][1], int) and found[-1][0] + found[-1][1] * PAGE_SIZE == start:
+    source, chunker, found = PieceSource(stream), Chunker(params), Found()
+    buffer = BatchBuffer(unit, params)
+    units = list(read_units(source.runs(), unit))
+    for runs in units:
+        buffer.read(source, runs)
+        extents, chunks = chunker.cut(buffer, runs, last=runs is units[-1])
+        places = iter(np.frombuffer(chunks.entries, ENTRY)[["offset", "raw"]].tolist())
+        for start, count, chunk in np.frombuffer(extents, EXTENT).tolist():
+            if chunk != ZERO:
+                offset, size = next(places)
+                assert size == count * PAGE_SIZE
+                found.append((start, buffer.data[offset : offset + size].tobytes()))
+            elif found and isinstance(found[-1][1], int) and found[-1][0] + found[-1][1] * PAGE_SIZE == start:
                 found[-1] = (found[-1][0], found[-1][1] + count)
             else:
                 found.append((start, count))
-        assert next(chunks, None) is None
-        part.buffer[:] = 0xAA  # whatever is needed later must have been copied
-        pool.give(part.buffer)
+        assert next(places, None) is None
+        np.asarray(buffer.data)[:] = 0xAA  # whatever is needed later must have been copied
     return found
 
 
 def cuts_by_hand(stream: Pieces, params: ChunkerParams) -> Found:
-    """The rules, page by page, as one would write them without numpy."""
+    """The rules, page by page, as the reference for storage_c/cut.c."""
 
     def ends_chunk(page: bytes) -> bool:
         words = [int.from_bytes(page[8 * i : 8 * i + 8], "little") for i in range(5, 512, 64)]
@@ -105,6 +107,11 @@ def test_cuts_agree_again_after_a_difference(prefix: int, seed: int) -> None:
     assert sum(map(len, plain & prefixed)) >= 0.75 * len(common)
 
 
+def test_addresses_at_the_end_of_the_space() -> None:
+    stream = [((1 << 64) - 9 * PAGE_SIZE, random_pages(9))]
+    assert cuts_of(stream, 2) == cuts_by_hand(stream, SMALL_CHUNKS)
+
+
 def test_average_and_maximum() -> None:
     params = ChunkerParams(average=16 * PAGE_SIZE, maximum=64 * PAGE_SIZE, seed=3)
     lengths = [len(data) // PAGE_SIZE for _, data in cuts_of([(0, random_pages(8000, 5))], 512, params)]
@@ -142,13 +149,13 @@ def test_other_seeds_cut_elsewhere() -> None:
 
 
 def test_the_open_chunk_is_kept_back_unless_nothing_follows() -> None:
-    pages = as_pages(np.frombuffer(random_pages(3, seed=11), np.uint8))
-    addresses = np.arange(3, dtype=np.uint64) * np.uint64(PAGE_SIZE)
     params = ChunkerParams(average=1 << 20, maximum=1 << 20)  # nothing of this ends by content
-    kept = find_boundaries(pages, addresses, params, last=False)
-    assert (len(kept.first), kept.open_from) == (0, 0)
-    closed = find_boundaries(pages, addresses, params, last=True)
-    assert (closed.pages.tolist(), closed.open_from) == ([3], 3)
+    source, runs = PieceSource([(0, random_pages(3, seed=11))]), [(0, 3 * PAGE_SIZE)]
+    buffer = BatchBuffer(3 * PAGE_SIZE, params)
+    for last, pages in ((False, 0), (True, 3)):
+        chunker = Chunker(params)
+        buffer.read(source, runs)
+        assert extent_bytes(chunker.cut(buffer, runs, last=last)[0]) == pages * PAGE_SIZE
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,12 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
+from pack_frames import compressed
 from storage_doubles import random_pages, text_pages
 from stored_frames import decompressed, frames_of
 
 from cw_snapshot.errors import InternalError
-from cw_snapshot.storage.format.codec import Codec, Compressor, Decompressor
+from cw_snapshot.storage.format.codec import Codec, Decompressor
 from cw_snapshot.storage.format.compression import CompressionEffort
 
 
@@ -32,7 +33,7 @@ def numbers(kind: str, count: int = 1 << 15, seed: int = 0) -> bytes:
 
 def stored_share(data: bytes, effort: CompressionEffort = CompressionEffort.USUAL) -> tuple[Codec, float]:
     """The codec and what is left of `data`, which comes back unchanged."""
-    codec, stored = Compressor().compress(memoryview(bytearray(data)), effort)
+    codec, stored = compressed(data, effort=effort)
     assert decompressed(stored, codec, len(data)) == data
     return codec, len(stored) / len(data)
 
@@ -89,20 +90,19 @@ def test_neighbours_of_another_kind() -> None:
     """How the chunk before was stored is tried first, and kept only where it fits."""
     addresses = (np.random.default_rng(1).integers(0, 1 << 20, 1 << 14) * 16 + 0x7F12_0000_0000).astype("<u8")
     kinds = [numbers("<f4"), text_pages(16), random_pages(16), numbers("bf16"), addresses.tobytes()]
-    compressor = Compressor()
     for before in kinds:
         for data in kinds:
-            compressor.compress(memoryview(bytearray(before)))
-            codec, stored = compressor.compress(memoryview(bytearray(data)))
+            codec, stored = compressed(before, data)
             assert (codec, len(stored) / len(data)) == stored_share(data)
 
 
-def test_more_of_a_tensor_needs_no_samples(monkeypatch: pytest.MonkeyPatch) -> None:
-    compressor = Compressor()
-    compressor.compress(memoryview(bytearray(numbers("<f4"))))
-    monkeypatch.setattr(compressor, "_choose_codec", None)
-    codec, _ = compressor.compress(memoryview(bytearray(numbers("<f4", seed=1))))
-    assert codec is Codec.PLANES_4
+def test_more_of_a_tensor_needs_no_samples() -> None:
+    """A middle whose exponents are random misleads only a compressor that has to choose."""
+    tensor = numbers("<f4", 1 << 18, seed=1)
+    middle = len(tensor) // 2
+    odd = tensor[: middle - 2048] + random_pages(1) + tensor[middle + 2048 :]
+    assert compressed(odd)[0] is Codec.RAW
+    assert compressed(numbers("<f4"), odd)[0] is Codec.PLANES_4
 
 
 def test_more_effort_stores_less() -> None:

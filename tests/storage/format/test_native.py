@@ -1,12 +1,14 @@
 from __future__ import annotations
 
 import ctypes
+import sysconfig
 from pathlib import Path
 
 import numpy as np
 import pytest
 from blake3 import blake3
 
+from cw_snapshot.errors import NativePartsMissingError
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import LibcryptoMissingError
 from cw_snapshot.storage.format import native
@@ -36,3 +38,11 @@ def test_only_an_encrypted_pack_needs_libcrypto(monkeypatch: pytest.MonkeyPatch)
         with pytest.raises(LibcryptoMissingError, match=r"libnothing\.so"):
             native.pack_secret(encrypted)
     assert native.pack_secret(encrypted) == encrypted.secret
+
+
+def test_an_installation_without_the_library(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """As after an update of the source without another setup."""
+    monkeypatch.setattr(sysconfig, "get_path", lambda _: str(tmp_path))
+    with pytest.raises(NativePartsMissingError, match="not installed") as caught:
+        native.load()
+    assert "scripts/setup" in caught.value.fix

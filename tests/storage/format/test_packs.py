@@ -7,6 +7,7 @@ import pytest
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
+from pack_frames import Frame, batch
 from storage_doubles import MemoryBackend
 from storage_strategies import damaged, survives
 
@@ -17,7 +18,6 @@ from cw_snapshot.storage.format.packs import (
     HEADER_SIZE,
     TRAILER_SIZE,
     Entries,
-    Frame,
     PackBuilder,
     pack_capacity,
     read_footer,
@@ -36,7 +36,7 @@ def frames(count: int, seed: int = 0) -> list[Frame]:
 
 
 def append(builder: PackBuilder, frame: Frame) -> None:
-    builder.fill(builder.reserve(frame), frame)
+    builder.fill(builder.reserve(batch(frame))[0], batch(frame))
 
 
 def pack(content: list[Frame]) -> bytes:
@@ -99,6 +99,16 @@ def test_a_builder_says_when_it_is_full() -> None:
     assert not builder.full
     append(builder, Frame(bytes(32), 0, 4096, bytes(4096)))
     assert builder.full
+
+
+@pytest.mark.parametrize(
+    ("target", "max_entries", "taken"), [(8192, 9, 2), (8193, 9, 3), (TARGET, 4, 4), (TARGET, 9, 5)]
+)
+def test_a_batch_is_taken_until_the_pack_is_full(target: int, max_entries: int, taken: int) -> None:
+    buffer = memoryview(bytearray(pack_capacity(target, 4096, max_entries)))
+    builder = PackBuilder(buffer, PLAIN.for_new_pack(), target=target, max_entries=max_entries)
+    at, count = builder.reserve(batch(*[Frame(bytes(32), 0, 4096, bytes(4096))] * 5))
+    assert (at, count, builder.full) == (HEADER_SIZE, taken, taken < 5)
 
 
 def test_the_fullest_pack_fits_its_buffer() -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pack_frames import Frame, batch
 from storage_doubles import (
     MIB,
     SMALL_CHUNKS,
@@ -32,7 +33,7 @@ from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.format.packs import Frame, PackBuilder, read_footer
+from cw_snapshot.storage.format.packs import Frames, PackBuilder, read_footer
 from cw_snapshot.storage.interfaces import Claim
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
@@ -57,10 +58,10 @@ def test_packs_wait_while_the_uploaders_are_busy(backend: MemoryBackend) -> None
         monitor, FaultyBackend(backend, hold), buffers, cipher, target=1, max_entries=8, uploaders=1
     )
     frame = Frame(b"i" * 32, 0, PAGE_SIZE, bytes(PAGE_SIZE))
-    lanes.append("lane", [frame])  # one frame fills a pack
+    lanes.append("lane", batch(frame))  # one frame fills a pack
     assert entered.wait(60)
     assert not lanes.backlogged
-    lanes.append("lane", [frame])
+    lanes.append("lane", batch(frame))
     assert lanes.backlogged
     go_on.set()
     lanes.finish()
@@ -87,7 +88,7 @@ def test_a_slow_store_gets_as_many_uploads_as_the_setting_and_the_memory_allow(
     )
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("cw-upload")]
     for number in range(2 * at_once):
-        lanes.append("lane", [Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))])
+        lanes.append("lane", batch(Frame(number.to_bytes(32), 0, PAGE_SIZE, bytes(PAGE_SIZE))))
     assert len(lanes.finish()) == 2 * at_once and max(most) == at_once
 
 
@@ -98,9 +99,9 @@ def test_no_pack_is_stored_before_its_last_frame_is_in_it(
     stored = threading.Event()
     fill = PackBuilder.fill
 
-    def slow(self: PackBuilder, at: int, frame: Frame) -> None:
+    def slow(self: PackBuilder, at: int, frames: Frames) -> None:
         assert not stored.wait(0.2), "the longer, the surer an error would be seen"
-        fill(self, at, frame)
+        fill(self, at, frames)
 
     monkeypatch.setattr(PackBuilder, "fill", slow)
     monitor = PipelineMonitor()
@@ -109,7 +110,7 @@ def test_no_pack_is_stored_before_its_last_frame_is_in_it(
     cipher = RepositoryCipher("0" * 32, None)
     lanes = PackUploader(monitor, watched, buffers, cipher, target=1, max_entries=8, uploaders=1)
     data = random_pages(1)
-    lanes.append("lane", [Frame(b"i" * 32, 0, PAGE_SIZE, data)])
+    lanes.append("lane", batch(Frame(b"i" * 32, 0, PAGE_SIZE, data)))
     (pack,) = lanes.finish()
     assert data in backend.objects[pack_name(pack.digest)]
 
@@ -142,9 +143,9 @@ def test_packs_keep_the_order_of_the_addresses(
             time.sleep(float(rng.uniform(0, 0.01)))
             return super().claim(ids)
 
-    def hesitating(self: PackUploader, lane: str, frames: list[Frame]) -> None:
+    def hesitating(self: PackUploader, lane: str, frames: Frames, placed: Callable[[], None]) -> None:
         time.sleep(float(rng.uniform(0, 0.01)))
-        append(self, lane, frames)
+        append(self, lane, frames, placed)
 
     monkeypatch.setattr(PackUploader, "append", hesitating)
     data = random_pages(600)

@@ -199,7 +199,7 @@ def test_a_broker_that_answers_nonsense(repository: Repository, backend: MemoryB
         def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
             return [Claim.KNOWN] * (len(ids) - 1)
 
-    with pytest.raises(ValueError, match="zip"):
+    with pytest.raises(ValueError, match="answers came for"):
         store(repository, {"mem": [(0, random_pages(100))]}, broker=TooFew())
     assert backend.names("manifests/") == []
 
@@ -209,15 +209,16 @@ def test_a_broker_that_answers_nonsense(repository: Repository, backend: MemoryB
 
 def test_the_budget_is_shared() -> None:
     counts = divide_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=64)
-    assert (counts.batches, counts.packs) == (15, 7)
+    assert (counts.batches, counts.packs) == (14, 7)
     counts = divide_memory(512 << 20, WriterSizes(), ChunkerParams(), threads=2)
-    assert (counts.batches, counts.packs) == (8, 10)
+    assert (counts.batches, counts.packs) == (4, 12)
     with pytest.raises(MemoryBudgetError) as error:
         divide_memory(64 << 20, WriterSizes(), ChunkerParams(), 1)
     assert error.value.exit_code == ExitCode.USAGE
     assert "64 MiB" in error.value.message
     needed = error.value.fields["needed"]
     assert divide_memory(needed << 20, WriterSizes(), ChunkerParams(), 1).batches >= 2
+    assert divide_memory(44 << 20, WriterSizes(pack_target=1 << 20), ChunkerParams(), 1).batches == 2
     with pytest.raises(MemoryBudgetError):
         divide_memory((needed - 1) << 20, WriterSizes(), ChunkerParams(), 1)
 
