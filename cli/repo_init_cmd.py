@@ -13,6 +13,7 @@ from cw_snapshot.cli.base.command import (
 )
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.settings import parse_size
 from cw_snapshot.coordinator.state import require_root
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -25,7 +26,13 @@ from cw_snapshot.errors import ExitCode, UsageError
 )
 @settings_options("repository")
 @click.option("--encrypt", is_flag=True, help="Encrypt all stored data; needs a passphrase or a key file.")
-def init_command(context: CommandContext, encrypt: bool) -> None:
+@click.option(
+    "--chunk-size",
+    metavar="SIZE",
+    help="The average size of the chunks in which data is deduplicated: a power of two from 4KiB to 1MiB. "
+    "[default: 128KiB, and 1MiB for processes and files of 4GiB or more]",
+)
+def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None) -> None:
     """Create an empty repository. `take` never creates one.
 
     With --encrypt, the passphrase or key file you give, or both, become the first keys. If you give neither,
@@ -34,7 +41,13 @@ def init_command(context: CommandContext, encrypt: bool) -> None:
     from cw_snapshot.coordinator.open_repository import configured_keys, repository_url
     from cw_snapshot.storage.backends.urls import open_backend
     from cw_snapshot.storage.catalog.repository import Repository
+    from cw_snapshot.storage.format.chunker import new_chunker
 
+    try:
+        chunker = new_chunker(None if chunk_size is None else parse_size(chunk_size))
+    except ValueError as error:
+        what = f"--chunk-size must be a power of two from 4KiB to 1MiB, such as 256KiB, not {chunk_size}"
+        raise UsageError(what=what) from error
     require_root()
     url = repository_url(context.settings)
     keys = configured_keys(context.settings)
@@ -44,7 +57,7 @@ def init_command(context: CommandContext, encrypt: bool) -> None:
         keys = [ask_new_passphrase("--passphrase-file or --key-file")]
     backend = open_backend(url, create=True)
     with audit.action(context.settings, "init", repository=backend.location, options={"encrypt": encrypt}):
-        repository = Repository.init(backend, keys=keys)
+        repository = Repository.init(backend, chunker=chunker, keys=keys)
     document = {"repository": url, "id": repository.config.repository_id, "encrypted": encrypt}
     context.emit("repo-init", document, lambda: click.echo(f"created repository {url}"))
     if encrypt:

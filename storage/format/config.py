@@ -20,7 +20,7 @@ from cw_snapshot.storage.documents import (
 )
 from cw_snapshot.storage.encryption.cipher import KEY_SIZE, RepositoryCipher
 from cw_snapshot.storage.errors import ConfigDamagedError, UnsupportedFormatError
-from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.format.chunker import ChunkerParams, new_chunker
 
 FORMAT = "cw-snapshot-repository"
 VERSION = 1
@@ -61,7 +61,7 @@ def new_config(
     """
     return RepositoryConfig(
         repository_id=secrets.token_hex(ID_SIZE),
-        chunker=chunker or ChunkerParams(seed=secrets.randbits(64)),
+        chunker=chunker or new_chunker(),
         key=secrets.token_bytes(KEY_SIZE),
         conditional_writes=conditional_writes,
         master=secrets.token_bytes(KEY_SIZE) if encrypt else None,
@@ -80,6 +80,8 @@ def encode_config(config: RepositoryConfig) -> bytes:
         "hash": {"algorithm": HASH, "key": config.key.hex()},
         "capabilities": {"conditional_writes": config.conditional_writes},
     }
+    if config.chunker.large_average is not None:
+        inside["chunker"]["large_average"] = config.chunker.large_average
     if config.master is None:
         return encode_with_checksum({**outside, "version": VERSION, **inside})
     encrypted = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
@@ -135,6 +137,7 @@ def _parse_config(
             average=chunker.number("average"),
             maximum=chunker.number("maximum"),
             seed=int.from_bytes(chunker.hex("seed", 8), "big"),
+            large_average=chunker.optional_number("large_average"),
         ),
         key=hashing.hex("key", KEY_SIZE),
         conditional_writes=fields.fields("capabilities").flag("conditional_writes"),

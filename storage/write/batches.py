@@ -55,11 +55,11 @@ class BatchBuffer:
 
 
 class Chunker:
-    """Cuts the pages of one stream into chunks, one batch after the other."""
+    """Cuts the pages of one stream of `nbytes` bytes into chunks, one batch after the other."""
 
-    def __init__(self, params: ChunkerParams) -> None:
+    def __init__(self, params: ChunkerParams, nbytes: int = 0) -> None:
         self._carry = page_buffer(params.maximum)
-        sizes = params.average // PAGE_SIZE, params.maximum // PAGE_SIZE
+        sizes = params.average_for(nbytes) // PAGE_SIZE, params.maximum // PAGE_SIZE
         self._state = (ctypes.c_uint64 * 6)(params.seed, *sizes, 0, 0, self._carry.ctypes.data)
         """`struct cw_chunker` of storage_c/cut.c."""
 

@@ -305,7 +305,7 @@ class StreamWriter:
         check_runs(runs)
         pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
         earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
-        unit, chunker = self._sizes.read_unit, Chunker(self._params)
+        unit, chunker = self._sizes.read_unit, Chunker(self._params, pages * PAGE_SIZE)
         by_workers = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
         for part in (later, earlier):
             stream.wrapped = stream.submitted

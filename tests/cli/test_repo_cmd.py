@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.writer import TreeWriter
@@ -18,6 +20,22 @@ def test_init(run: Run, repository: Path) -> None:
     again = run("repo", "init")
     assert again.code == 2
     assert str(repository) in again.err
+
+
+@pytest.mark.parametrize(
+    ("words", "small", "large"), [((), 128 << 10, 1 << 20), (("--chunk-size", "256KiB"), 256 << 10, 256 << 10)]
+)
+def test_init_sets_the_chunk_size(run: Run, repository: Path, words: tuple[str, ...], small: int, large: int) -> None:
+    assert run("repo", "init", *words).code == 0
+    chunker = Repository.open(repository).config.chunker
+    assert (chunker.average_for(1 << 30), chunker.average_for(80 << 30)) == (small, large)
+
+
+@pytest.mark.parametrize("size", ["0", "2KiB", "100KiB", "2MiB", "large"])
+def test_init_refuses_other_chunk_sizes(run: Run, repository: Path, size: str) -> None:
+    done = run("repo", "init", "--chunk-size", size)
+    assert done.code == 2 and "power of two" in done.err
+    assert not repository.exists()
 
 
 def test_a_key_that_others_can_read(run: Run, tmp_path: Path) -> None:

@@ -30,6 +30,8 @@ def changed(**fields: object) -> bytes:
 
 def test_round_trip() -> None:
     assert decode(encode_config(CONFIG)) == CONFIG
+    new = new_config(conditional_writes=True)
+    assert decode(encode_config(new)) == new
 
 
 def test_an_encrypted_config_tells_its_id_alone() -> None:

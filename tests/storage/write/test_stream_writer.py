@@ -16,12 +16,14 @@ from storage_doubles import (
     pages_of,
     pour,
     random_pages,
+    store,
     writer,
 )
 from storage_strategies import pieces
 
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.format import chunker
 from cw_snapshot.storage.read.reader import TreeReader
 
 UNIT = SMALL_SIZES.read_unit
@@ -41,6 +43,19 @@ def test_the_chunks_are_the_same_whoever_reads(stream: Pieces, begin: float) -> 
     streams = TreeReader(repository, ref).streams
     assert streams["workers"].extents.tolist() == streams["caller"].extents.tolist()
     assert pour(repository, ref)["workers"].pages == pages_of(stream)
+
+
+@pytest.mark.parametrize("large_average", [None, 16 * 4096])
+def test_a_large_stream_gets_larger_chunks_if_the_config_says_so(
+    large_average: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunker, "LARGE_STREAM", 200 * 4096)
+    params = chunker.ChunkerParams(4096, 64 * 4096, 1, large_average)
+    repository = Repository.init(MemoryBackend(), chunker=params)
+    streams = {"small": [(0, random_pages(199))], "large": [(0, random_pages(200))]}
+    stored = TreeReader(repository, store(repository, streams)).streams
+    assert len(stored["small"].extents) == 199
+    assert len(stored["large"].extents) < 30 if large_average else len(stored["large"].extents) == 200
 
 
 def test_one_source_is_read_by_all_threads_and_finished_after_that(repository: Repository) -> None:
