@@ -23,6 +23,15 @@ def native_dir() -> Path:
     return folder
 
 
+def load_storage_library() -> ctypes.CDLL:
+    """Load libcwstorage.so, which has a migration's inner loop too. It is always the installed one."""
+    folder = Path(sysconfig.get_path("platlib"), "cw_snapshot", "native")
+    try:
+        return ctypes.CDLL(str(folder / "libcwstorage.so"))
+    except OSError as error:
+        raise NativePartsMissingError(folder=folder) from error
+
+
 def program(name: str) -> str:
     """Return the path of one of our compiled programs."""
     return str(native_dir() / name)

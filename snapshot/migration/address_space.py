@@ -5,31 +5,39 @@ migration sends them.
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 
-from cw_snapshot._system.libc import LIBC
-from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, PROC, ProcessGoneError
-from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.memory.families import UInt64Array
 from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
-from cw_snapshot.snapshot.migration.batches import MAX_PAGES, finish_page_batch, page_area
+from cw_snapshot.snapshot.migration.batches import MAX_PAGES, finish_page_batch, page_batch_body
 from cw_snapshot.snapshot.migration.sender import BatchPacker
+from cw_snapshot.snapshot.native import load_storage_library
 
 _MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
 _KERNEL_MAPPINGS = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
 
-_readv = LIBC.process_vm_readv
-_readv.argtypes = (ctypes.c_int, *2 * (ctypes.c_void_p, ctypes.c_ulong), ctypes.c_ulong)
-_readv.restype = ctypes.c_ssize_t
+
+class _Gathered(ctypes.Structure):
+    """`struct cw_gathered` of storage_c/gather.c."""
+
+    _fields_ = (("pages", ctypes.c_uint64), ("runs", ctypes.c_uint64), ("unreadable", ctypes.c_uint64))
+
+
+_gather = load_storage_library().cw_gather
+_gather.argtypes = (
+    *(ctypes.c_int, ctypes.c_bool, ctypes.c_size_t, ctypes.c_void_p, ctypes.c_size_t),
+    *(ctypes.c_void_p, ctypes.c_void_p, ctypes.POINTER(_Gathered)),
+)
 
 
 @dataclass(slots=True)
@@ -118,30 +126,16 @@ class PageSet:
             yield partial(self._pack, self.addresses[at : at + MAX_PAGES], count)
 
     def _pack(self, addresses: UInt64Array, count: Callable[[int, int], None], buffer: memoryview) -> int:
-        room, runs = page_area(buffer, len(addresses)), runs_of(addresses)
-        self._read(runs, room)
-        if self.zeros is not None:
-            pages = np.frombuffer(room, np.uint64).reshape(len(addresses), -1)
-            used = pages[:, 0] != 0
-            used[~used] = pages[~used].any(axis=1)
-            if not used.all():
-                self.zeros.append(addresses[~used])
-                addresses = addresses[used]
-                pages[: len(addresses)], runs = pages[used], runs_of(addresses)
-        count(len(room), len(addresses) * PAGE_SIZE)
-        return finish_page_batch(buffer, self.ns_pid, runs)
-
-    def _read(self, runs: Runs, room: memoryview) -> None:
-        if self.exclusive:
-            here = np.array([np.frombuffer(room, np.uint8).ctypes.data, len(room)], np.uint64)
-            there = np.array(runs, np.uint64)
-            if _readv(self.pid, here.ctypes.data, 1, there.ctypes.data, len(runs), 0) == len(room):
-                return
-        at, start = 0, runs[0][0]
-        try:
-            with closing(ProcessMemory(self.pid)) as memory:
-                for start, size in runs:
-                    memory.read_into(start, room[at : at + size])
-                    at += size
-        except OSError as error:
-            raise MemoryUnreadableError(pid=self.pid, address=start, why=error.strerror) from error
+        """Read the pages into a batch, in one C call without the GIL. Return the batch's size."""
+        chosen, body, result = addresses.tobytes(), page_batch_body(buffer, len(addresses)), _Gathered()
+        zeros = None if self.zeros is None else ctypes.create_string_buffer(len(chosen))
+        target = ctypes.byref(ctypes.c_char.from_buffer(body))
+        if error := _gather(
+            self.pid, self.exclusive, PAGE_SIZE, chosen, len(addresses), zeros, target, result
+        ):
+            why = "the process has died" if error == errno.ESRCH else os.strerror(error)
+            raise MemoryUnreadableError(pid=self.pid, address=result.unreadable, why=why)
+        if self.zeros is not None and zeros and result.pages < len(addresses):
+            self.zeros.append(np.frombuffer(zeros, np.uint64, len(addresses) - result.pages))
+        count(len(addresses) * PAGE_SIZE, result.pages * PAGE_SIZE)
+        return finish_page_batch(buffer, self.ns_pid, result.pages * PAGE_SIZE, result.runs)

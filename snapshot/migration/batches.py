@@ -104,21 +104,22 @@ class ControlMessage:
         return at
 
 
-def page_area(buffer: memoryview, count: int) -> memoryview:
-    """Return the part of a migration's send buffer, after the header, into which the content of `count` pages
-    goes.
+def page_batch_body(buffer: memoryview, count: int) -> memoryview:
+    """Return the part of a migration's send buffer, after the header, into which `count` pages and the table
+    of their addresses go.
     """
-    return buffer[_HEAD.size : _HEAD.size + count * PAGE_SIZE]
+    end = _HEAD.size + count * (PAGE_SIZE + _RUN.size)
+    if end > len(buffer):
+        raise ValueError(f"{count} pages do not fit into a batch")
+    return buffer[_HEAD.size : end]
 
 
-def finish_page_batch(buffer: memoryview, ns_pid: int, runs: Runs) -> int:
-    """Complete a send buffer that already holds the content of some pages, by writing the header and the
-    table of their addresses. Returns the bytes to send.
+def finish_page_batch(buffer: memoryview, ns_pid: int, nbytes: int, runs: int) -> int:
+    """Write the header of a send buffer whose body holds `nbytes` bytes of pages and a table of `runs` rows.
+    Returns the bytes to send.
     """
-    _HEAD.pack_into(buffer, 0, VERSION, BatchKind.PAGES, ns_pid, len(runs))
-    at, table = _HEAD.size + sum(size for _, size in runs), pack_runs(runs)
-    buffer[at : at + len(table)] = table
-    return at + len(table)
+    _HEAD.pack_into(buffer, 0, VERSION, BatchKind.PAGES, ns_pid, runs)
+    return _HEAD.size + nbytes + runs * _RUN.size
 
 
 def pack_runs(runs: Runs) -> bytes:

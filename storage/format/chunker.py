@@ -49,7 +49,7 @@ class ChunkerParams:
     config holds, nobody can compute the chunk lengths of known data and so recognize that data in the store.
     """
     large_average: int | None = None
-    """What replaces `average` for a file or a process's memory of `LARGE_STREAM` bytes or more, if anything."""
+    """What replaces `average` for a file or a process's memory of `LARGE_STREAM` bytes or more, if set."""
 
     def __post_init__(self) -> None:
         for average in (self.average, self.average_for(LARGE_STREAM)):

@@ -23,9 +23,12 @@ def test_init(run: Run, repository: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "small", "large"), [((), 128 << 10, 1 << 20), (("--chunk-size", "256KiB"), 256 << 10, 256 << 10)]
+    ("words", "small", "large"),
+    [((), 128 << 10, 1 << 20), (("--chunk-size", "256KiB"), 256 << 10, 256 << 10)],
 )
-def test_init_sets_the_chunk_size(run: Run, repository: Path, words: tuple[str, ...], small: int, large: int) -> None:
+def test_init_sets_the_chunk_size(
+    run: Run, repository: Path, words: tuple[str, ...], small: int, large: int
+) -> None:
     assert run("repo", "init", *words).code == 0
     chunker = Repository.open(repository).config.chunker
     assert (chunker.average_for(1 << 30), chunker.average_for(80 << 30)) == (small, large)

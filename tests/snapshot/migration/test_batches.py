@@ -16,6 +16,8 @@ from cw_snapshot.snapshot.migration.batches import (
     BatchKind,
     ControlMessage,
     finish_page_batch,
+    pack_runs,
+    page_batch_body,
 )
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES
 
@@ -50,7 +52,8 @@ def test_a_message_is_complete_with_its_last_parcel(sizes: list[int], order: ran
 def test_damage_raises_nothing_else(pages: bool, at: int, new: bytes, cut: int) -> None:
     (good,) = packed(ControlMessage(BatchKind.RUNS, [1], [b"part"]))
     if pages:
-        good = bytes(BUFFER[: finish_page_batch(BUFFER, 2, [(4096, 8)])])
+        page_batch_body(BUFFER, 1)[8:24] = pack_runs([(4096, 8)])
+        good = bytes(BUFFER[: finish_page_batch(BUFFER, 2, 8, 1)])
     with suppress(BatchDamagedError):
         BatchDecoder().unpack(memoryview(good[:at] + new + good[at + cut :]))
 
