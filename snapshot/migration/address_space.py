@@ -136,6 +136,6 @@ class PageSet:
             why = "the process has died" if error == errno.ESRCH else os.strerror(error)
             raise MemoryUnreadableError(pid=self.pid, address=result.unreadable, why=why)
         if self.zeros is not None and zeros and result.pages < len(addresses):
-            self.zeros.append(np.frombuffer(zeros, np.uint64, len(addresses) - result.pages))
+            self.zeros.append(np.frombuffer(zeros.raw, np.uint64, len(addresses) - result.pages))
         count(len(addresses) * PAGE_SIZE, result.pages * PAGE_SIZE)
         return finish_page_batch(buffer, self.ns_pid, result.pages * PAGE_SIZE, result.runs)
