@@ -60,7 +60,14 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     meanings={ExitCode.REFUSED: "refused before anything was stopped (also with --plan)"},
 )
 @settings_options(
-    "repository", "max_pause", "carry_size", "threads", "limit_memory", "compression", "cluster"
+    "repository",
+    "max_pause",
+    "carry_size",
+    "gpu_custom_storage",
+    "threads",
+    "limit_memory",
+    "compression",
+    "cluster",
 )
 @click.option(
     "--pid",

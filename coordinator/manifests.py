@@ -8,6 +8,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.files.container.changes_format import streams_of
 from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
+from cw_snapshot.snapshot.gpu.arenas import stream_name
 from cw_snapshot.snapshot.libraries.take import KEY as LIBRARY_COPIES
 from cw_snapshot.snapshot.metadata.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.metadata.schema import find_problem
@@ -34,6 +35,10 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):
         raise ManifestDamagedError(name=name, what=f"the stream {absent[0]} of a file is missing")
+    for arena in reader.metadata.get("gpu", {}).get("arenas", ()):
+        stream = reader.streams.get(wanted := stream_name(arena["pid"], arena["uuid"]))
+        if stream is None or stream.size != arena["bytes"]:
+            raise ManifestDamagedError(name=name, what=f"the stream {wanted} is missing or has another size")
     return reader
 
 

@@ -192,6 +192,8 @@ class Settings:
     """How many bytes of a tree's large files (above 1 MiB, and written by the tree) a take may copy into the
     snapshot during the pause.
     """
+    gpu_custom_storage: bool = False
+    """Whether a take copies GPU memory itself, into pinned memory outside the job. It needs driver 615."""
     nccl_timeout: timedelta = timedelta(seconds=60)
     """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
     recreating them.
@@ -329,6 +331,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "cluster": _absolute,
     "max_pause": parse_duration,
     "carry_size": parse_size,
+    "gpu_custom_storage": _parse_switch,
     "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MAX_THREADS),
     "uploads": partial(_parse_number, _MAX_THREADS),

@@ -1,6 +1,7 @@
 # The library knows CUDA's driver and is loaded by the program only, in processes that can be killed.
-add_library(cwcuda SHARED cwcuda.c)
-target_link_libraries(cwcuda PRIVATE ${CMAKE_DL_LIBS})
+add_library(cwcuda SHARED cwcuda.c arenas.c)
+find_package(Threads REQUIRED)
+target_link_libraries(cwcuda PRIVATE ${CMAKE_DL_LIBS} Threads::Threads)
 
 add_executable(cw-gpu cw-gpu.c session.c gate.c worker.c)
 target_link_libraries(cw-gpu PRIVATE cwcuda)

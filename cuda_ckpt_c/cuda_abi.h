@@ -17,6 +17,7 @@ enum {
 	CUDA_ERROR_INVALID_VALUE = 1,
 	CUDA_ERROR_OUT_OF_MEMORY = 2,
 	CUDA_ERROR_NOT_INITIALIZED = 3,
+	CUDA_ERROR_INVALID_CONTEXT = 201,
 	CUDA_ERROR_OPERATING_SYSTEM = 304,
 	CUDA_ERROR_ILLEGAL_STATE = 401,
 	CUDA_ERROR_NOT_READY = 600,
@@ -33,6 +34,22 @@ enum {
 	CU_PROCESS_STATE_RESTORING,
 };
 
+enum { CU_DEVICE_ATTRIBUTE_HOST_NUMA_ID = 134, CU_MEMHOSTREGISTER_PORTABLE = 1 };
+
+/* CUcheckpointCustomStoragePerDeviceData: all that the process has on one GPU, mapped into the caller. */
+struct cw_storage_gpu {
+	uint64_t address; /* a device pointer */
+	size_t size;
+	void *stream; /* of the caller's primary context on that GPU */
+};
+
+/* CUcheckpointCustomStorageInfo: a checkpoint or restore that has begun. The driver owns it. */
+struct cw_storage {
+	void *operation; /* for cuCheckpointOperationComplete */
+	struct cw_storage_gpu *gpus;
+	uint32_t count;
+};
+
 /* CUcheckpointLockArgs */
 struct cw_lock_args {
 	uint32_t timeout_ms; /* 0 waits forever */
@@ -42,7 +59,7 @@ struct cw_lock_args {
 
 /* CUcheckpointCheckpointArgs */
 struct cw_checkpoint_args {
-	uint64_t custom_storage; /* since 13.4 a pointer; 0: the driver keeps the memory in the process */
+	struct cw_storage **custom_storage; /* since 13.4; NULL: the driver keeps the memory in the process */
 	uint64_t reserved[7];
 };
 
@@ -56,7 +73,7 @@ struct cw_restore_args {
 	const struct cw_gpu_pair *pairs; /* since 13.0 */
 	uint32_t pair_count;
 	uint32_t reserved;
-	uint64_t custom_storage; /* since 13.4 */
+	struct cw_storage **custom_storage; /* since 13.4 */
 	uint64_t reserved1[5];
 };
 

@@ -2,15 +2,20 @@
  *
  *   cw-gpu driver                          the driver's version
  *   cw-gpu CALL [--limit MS] PID...        one call for each process, all at the same time:
- *                                          thread, state, lock, checkpoint, restore, unlock
+ *                                          thread, state, lock, checkpoint, restore, unlock, pin
  *   cw-gpu back [--limit MS] PID...        resume them from any state, even if stopped
  *   cw-gpu hold --log FILE PID[:THREAD]... a session, see session.h
+ *   cw-gpu guard --log FILE PID[:THREAD]...  a second session, which holds the arenas in case the first dies
  *
- * A session reads lines from stdin: STEP MS, where STEP is prepare, lock, checkpoint, open, close, restore or
+ * Each `--arena PID:FD:BYTES:UUID` gives a process an arena (cwcuda.h). `--guard FD` is the stdin of the second
+ * session, which so ends only when the first one and its reader both have.
+ *
+ * A session reads lines from stdin: STEP MS, where STEP is prepare, pin, lock, checkpoint, open, close, restore or
  * back; `gpu OLD NEW` before the last two for each GPU that replaces another; `done`. If stdin closes without
  * `done`, its reader has died. We then resume the processes once the guard, named by `guard PID`, has exited.
  * The guard repairs what criu may have left, and leaves these processes stopped for us. After `half-made`
- * they are killed instead: an incomplete restore must not run.
+ * they are killed instead: an incomplete restore must not run. After `keep` we only hold the arenas, for
+ * `cw-snapshot gpu-back`, until the processes have ended.
  *
  * Each step, and each command, is answered with one line of JSON (docs/internals/gpu.md). Before that, a step
  * `waits` is reported each time a process has been stopped for the length of the limit. Exit status: 0 done,
@@ -19,10 +24,13 @@
 #define _GNU_SOURCE
 #include "session.h"
 
+#include <inttypes.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -32,14 +40,18 @@ enum { OK = 0, FAILED = 1, USAGE = 2 };
 #define ALONE_MS 600000 /* for others to release the processes, and for the GPUs */
 
 static const char *const CALLS[CW_CALLS] = { "prepare", "thread",  "state", "lock",
-					     "checkpoint", "restore", "unlock" };
+					     "checkpoint", "restore", "unlock", "pin" };
 static const char *const STATES[] = { "running", "locked", "checkpointed", "failed", "checkpointing", "restoring" };
 static const char *const OUTCOMES[] = { "done", "refused", "late", "crashed" };
 
+static struct cw_arena *arenas; /* shared with the workers */
+static size_t arena_count;
+
 static int usage(void)
 {
-	fprintf(stderr, "usage: cw-gpu driver | hold --log FILE PID[:THREAD]... |\n"
-			"       {thread|state|lock|checkpoint|restore|unlock|back} [--limit MS] PID...\n");
+	fprintf(stderr, "usage: cw-gpu driver | {hold|guard} --log FILE [--guard FD] PID[:THREAD]... |\n"
+			"       {thread|state|lock|checkpoint|restore|unlock|pin|back} [--limit MS] PID...\n"
+			"       before the pids: [--arena PID:FD:BYTES:UUID]...\n");
 	return USAGE;
 }
 
@@ -58,6 +70,7 @@ static void print_process(const struct cw_session *session, size_t i)
 	       process->stopped ? "true" : "false", OUTCOMES[failure->outcome]);
 	if (failure->outcome != CW_DONE) {
 		const struct cw_request request = { .call = failure->call,
+						    .pid = session->worker[i].target,
 						    .pair_count = session->restore.pair_count };
 		printf(", \"call\": \"%s\", \"result\": %d, \"name\": \"%s\"", CALLS[failure->call], failure->result,
 		       failure->name);
@@ -77,6 +90,8 @@ static int report(const struct cw_session *session, const char *step, int bad)
 	       session->why ? session->why : "");
 	for (size_t i = 0; i < session->count; i++)
 		print_process(session, i);
+	for (size_t i = 0; i < arena_count; i++)
+		printf("%s%" PRId64, i ? ", " : "], \"arena_bytes\": [", arenas[i].bytes);
 	printf("]}\n");
 	fflush(stdout);
 	return bad ? FAILED : OK;
@@ -116,6 +131,16 @@ static int add_pair(struct cw_request *restore, const char *old, const char *new
 	return 0;
 }
 
+static int add_arena(const char *text)
+{
+	struct cw_arena *arena = &arenas[arena_count++];
+	char uuid[64];
+
+	if (sscanf(text, "%d:%d:%" SCNd64 ":%63s", &arena->pid, &arena->fd, &arena->bytes, uuid) != 4)
+		return -1;
+	return parse_uuid(uuid, arena->uuid);
+}
+
 static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 {
 	static const struct {
@@ -123,7 +148,7 @@ static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 		int (*run)(struct cw_session *, int64_t);
 	} steps[] = { { "prepare", cw_prepare }, { "lock", cw_lock },   { "checkpoint", cw_checkpoint },
 		      { "open", cw_open },	 { "close", cw_close }, { "restore", cw_restore },
-		      { "back", cw_back } };
+		      { "back", cw_back },	 { "pin", cw_pin } };
 
 	cw_step(session);
 	for (size_t i = 0; i < sizeof(steps) / sizeof(*steps); i++)
@@ -137,6 +162,7 @@ static int step(struct cw_session *session, const char *name, int64_t limit_ms)
 struct orphan_plan {
 	pid_t guard;
 	int half_made;
+	int keep;
 };
 
 /* Returns whether the reader has said that it is done. */
@@ -150,6 +176,8 @@ static int serve_commands(struct cw_session *session, struct orphan_plan *orphan
 			return 1;
 		if (!strcmp(line, "half-made\n"))
 			orphan_plan->half_made = 1;
+		if (!strcmp(line, "keep\n"))
+			orphan_plan->keep = 1;
 		if (sscanf(line, "gpu %63s %63s", first, second) == 2) {
 			if (add_pair(&session->restore, first, second))
 				return 0;
@@ -171,18 +199,30 @@ static void release_threads(struct cw_session *session)
 		kill(session->worker[i].target, SIGCONT);
 }
 
-static int resume_without_reader(struct cw_session *session, pid_t guard)
+/* second: the first session has died too, and so has stopped the processes that it held. */
+static int resume_without_reader(struct cw_session *session, pid_t guard, int second)
 {
 	int64_t deadline = cw_now_ms() + ALONE_MS;
 
 	while (guard && cw_task_state(guard, guard) && cw_now_ms() < deadline)
 		cw_nap();
-	if (guard)
+	if (guard || second)
 		release_threads(session);
-	return step(session, "back", ALONE_MS);
+	int outcome = step(session, "back", ALONE_MS);
+	if (cw_not_for_workers >= 0)
+		dprintf(cw_not_for_workers, "done\n"); /* the second session could do no better */
+	return outcome;
 }
 
-static int hold(struct cw_session *session, const char *log)
+static int keep_arenas(const struct cw_session *session)
+{
+	for (size_t i = 0; i < session->count; i++)
+		while (cw_task_state(session->worker[i].target, session->worker[i].target))
+			sleep(1);
+	return OK;
+}
+
+static int hold(struct cw_session *session, const char *log, int second)
 {
 	struct orphan_plan orphan_plan = { 0 };
 
@@ -191,10 +231,14 @@ static int hold(struct cw_session *session, const char *log)
 	signal(SIGHUP, SIG_IGN);
 	signal(SIGINT, SIG_IGN);
 	signal(SIGTERM, SIG_IGN);
+	if (second)
+		prctl(PR_SET_NAME, "cw-arena-guard"); /* `pkill cw-gpu` must not end both */
 	printf("{\"step\": \"ready\", \"ok\": true}\n");
 	fflush(stdout);
 	if (serve_commands(session, &orphan_plan))
 		return OK;
+	if (orphan_plan.keep)
+		return keep_arenas(session);
 	if (orphan_plan.half_made) {
 		for (size_t i = 0; i < session->count; i++)
 			kill(session->worker[i].target, SIGKILL);
@@ -204,7 +248,7 @@ static int hold(struct cw_session *session, const char *log)
 	/* If this fails, the work still happens, without a log. */
 	FILE *unread = freopen(log, "ae", stdout);
 	(void)unread;
-	return resume_without_reader(session, orphan_plan.guard);
+	return resume_without_reader(session, orphan_plan.guard, second);
 }
 
 static int one_call(struct cw_session *session, const char *name, int64_t limit_ms)
@@ -235,8 +279,8 @@ static int driver(void)
 {
 	int version = cw_cuda_version();
 
-	printf("{\"step\": \"driver\", \"ok\": %s, \"cuda\": %d}\n", version > 0 ? "true" : "false",
-	       version > 0 ? version : 0);
+	printf("{\"step\": \"driver\", \"ok\": %s, \"cuda\": %d, \"custom_storage\": %s}\n",
+	       version > 0 ? "true" : "false", version > 0 ? version : 0, cw_cuda_has_custom_storage() ? "true" : "false");
 	return version > 0 ? OK : FAILED;
 }
 
@@ -253,13 +297,20 @@ int main(int argc, char **argv)
 	unsetenv("CUDA_VISIBLE_DEVICES");
 	if (argc == 2 && !strcmp(argv[1], "driver"))
 		return driver();
-	if (argc > 4 && !strcmp(argv[2], "--log")) {
-		log = argv[3];
-		at = 4;
-	} else if (argc > 4 && !strcmp(argv[2], "--limit")) {
-		limit = atol(argv[3]);
-		at = 4;
+	arenas = mmap(NULL, (size_t)argc * sizeof(*arenas), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (arenas == MAP_FAILED)
+		return FAILED;
+	for (; at + 2 < argc && argv[at][0] == '-'; at += 2) {
+		if (!strcmp(argv[at], "--log"))
+			log = argv[at + 1];
+		else if (!strcmp(argv[at], "--limit"))
+			limit = atol(argv[at + 1]);
+		else if (!strcmp(argv[at], "--guard"))
+			cw_not_for_workers = atoi(argv[at + 1]);
+		else if (strcmp(argv[at], "--arena") || add_arena(argv[at + 1]))
+			return usage();
 	}
+	cw_use_arenas(arenas, arena_count);
 	pid_t *pids = calloc((size_t)argc, sizeof(*pids)), *threads = calloc((size_t)argc, sizeof(*threads));
 	if (!pids || !threads)
 		return FAILED;
@@ -272,8 +323,8 @@ int main(int argc, char **argv)
 		return FAILED;
 	session.waits = waits;
 	int outcome;
-	if (!strcmp(argv[1], "hold"))
-		outcome = hold(&session, log);
+	if (!strcmp(argv[1], "hold") || !strcmp(argv[1], "guard"))
+		outcome = hold(&session, log, !strcmp(argv[1], "guard"));
 	else if (!strcmp(argv[1], "back")) {
 		release_threads(&session);
 		outcome = step(&session, "back", limit);

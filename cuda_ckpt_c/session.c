@@ -206,6 +206,11 @@ int cw_prepare(struct cw_session *session, int64_t limit_ms)
 				       "`cw-snapshot gpu-back` brings it back");
 }
 
+int cw_pin(struct cw_session *session, int64_t limit_ms)
+{
+	return cw_call_all(session, &(struct cw_request){ .call = CW_PIN }, limit_ms);
+}
+
 /* After a step, every process must be in the step's target state. */
 static int arrived(struct cw_session *session, int state, int64_t deadline)
 {
@@ -312,13 +317,32 @@ static int any_from(const struct cw_session *session, int least, int most)
 	return 0;
 }
 
-/* The driver finishes a call even if its caller has died. */
+static int any_copy(const struct cw_session *session)
+{
+	for (size_t i = 0; i < session->count; i++)
+		if (is_ours(session, i) && cw_is_copying(session->worker[i].target))
+			return 1;
+	return 0;
+}
+
+/* The driver finishes a call even if its caller has died, but never one with arenas. */
+static int driver_is_busy(const struct cw_session *session)
+{
+	for (size_t i = 0; i < session->count; i++)
+		if (is_ours(session, i) && session->process[i].state >= CU_PROCESS_STATE_CHECKPOINTING &&
+		    !cw_first_arena(session->worker[i].target))
+			return 1;
+	return 0;
+}
+
+/* Wait for the calls that dead callers have begun, and find out the states. */
 static int settle(struct cw_session *session, int64_t deadline)
 {
 	int bad;
 
-	while (!(bad = ask_states(session, deadline)) && clock_ms(session) < deadline &&
-	       any_from(session, CU_PROCESS_STATE_CHECKPOINTING, INT_MAX))
+	for (session->polled_ms = cw_now_ms(); any_copy(session) && clock_ms(session) < deadline; cw_nap())
+		stopped_time(session);
+	while (!(bad = ask_states(session, deadline)) && clock_ms(session) < deadline && driver_is_busy(session))
 		cw_nap();
 	return bad;
 }

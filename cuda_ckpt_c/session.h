@@ -1,8 +1,9 @@
 /* The GPU side of one take or restore of a job's processes on one node, step by step.
  *
  *   prepare     all are CUDA processes that run; the driver is ready for a restore
+ *   pin         arenas, if any, are allocated and pinned
  *   lock        CUDA calls block, all queued work is done
- *   checkpoint  threads are held, GPU memory is in host memory, the GPUs are free
+ *   checkpoint  threads are held, GPU memory is in the process or its arenas, the GPUs are free
  *   open        threads are released into the SIGSTOP that they have been sent
  *   close       threads are held again, and the process is continued: the driver can work in it
  *   restore     GPU memory is back; calls wait and threads are held
@@ -57,6 +58,7 @@ void cw_step(struct cw_session *session);
  * time does not count. */
 int cw_call_all(struct cw_session *session, const struct cw_request *request, int64_t limit_ms);
 int cw_prepare(struct cw_session *session, int64_t limit_ms);
+int cw_pin(struct cw_session *session, int64_t limit_ms);
 int cw_lock(struct cw_session *session, int64_t limit_ms);
 int cw_checkpoint(struct cw_session *session, int64_t limit_ms);
 int cw_open(struct cw_session *session, int64_t limit_ms);

@@ -2,6 +2,7 @@
 #include "worker.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
@@ -13,6 +14,9 @@
 #include <unistd.h>
 
 #define LOOK_MS 100 /* between checks for a stopped process */
+#define ORPHAN_SECONDS 1800 /* for a copy whose cw-gpu has died; it only ends a hang */
+
+int cw_not_for_workers = -1;
 
 static double now(void)
 {
@@ -34,7 +38,39 @@ void cw_nap(void)
 	nanosleep(&time, NULL);
 }
 
-static _Noreturn void work(int fd)
+/* A worker that copies has a lock on the process's first arena. The kernel drops it when the worker dies. */
+int cw_is_copying(pid_t target)
+{
+	const struct cw_arena *arena = cw_first_arena(target);
+	struct flock lock = { .l_type = F_WRLCK };
+
+	return arena && !fcntl(arena->fd, F_GETLK, &lock) && lock.l_type != F_UNLCK;
+}
+
+static void orphaned(int signal)
+{
+	(void)signal;
+	alarm(ORPHAN_SECONDS);
+}
+
+static int call(const struct cw_request *request, int *value, pid_t parent)
+{
+	const struct cw_arena *arena = cw_first_arena(request->pid);
+
+	if (!arena || (request->call != CW_CHECKPOINT && request->call != CW_RESTORE))
+		return cw_cuda_call(request, value);
+	fcntl(arena->fd, F_SETLKW, &(struct flock){ .l_type = F_WRLCK });
+	sigaction(SIGUSR1, &(struct sigaction){ .sa_handler = orphaned, .sa_flags = SA_RESTART }, NULL);
+	prctl(PR_SET_PDEATHSIG, SIGUSR1);
+	int result = cw_cuda_call(request, value);
+	prctl(PR_SET_PDEATHSIG, SIGKILL);
+	if (getppid() != parent)
+		_exit(1);
+	fcntl(arena->fd, F_SETLK, &(struct flock){ .l_type = F_UNLCK });
+	return result;
+}
+
+static _Noreturn void work(int fd, pid_t parent)
 {
 	struct cw_request request;
 
@@ -42,7 +78,7 @@ static _Noreturn void work(int fd)
 		struct cw_answer answer = { .call = request.call };
 		double begun = now();
 
-		answer.result = cw_cuda_call(&request, &answer.value);
+		answer.result = call(&request, &answer.value, parent);
 		answer.outcome = answer.result ? CW_REFUSED : CW_DONE;
 		if (answer.result)
 			snprintf(answer.name, sizeof(answer.name), "%s", cw_cuda_name(answer.result));
@@ -70,7 +106,11 @@ static int start(struct cw_worker *worker)
 		close(STDIN_FILENO);
 		dup2(STDERR_FILENO, STDOUT_FILENO);
 		close(ends[0]);
-		work(ends[1]);
+		if (cw_not_for_workers >= 0)
+			close(cw_not_for_workers);
+		if (cw_first_arena(worker->target))
+			prctl(PR_SET_NAME, "cw-arena-copy"); /* `pkill cw-gpu` must not end a copy */
+		work(ends[1], parent);
 	}
 	close(ends[1]);
 	worker->fd = ends[0];

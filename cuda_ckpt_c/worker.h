@@ -1,7 +1,8 @@
 /* Processes that make driver calls for us, one for each CUDA process of a job.
  *
  * A call may hang forever or crash its caller, so no other process of ours makes one. A worker that is late
- * or has died is replaced for the next call; the driver may finish what it had begun.
+ * or has died is replaced for the next call; the driver may finish what it had begun. A copy to or from arenas
+ * can be finished only by the worker that began it, so for that long a worker outlives us.
  */
 #ifndef CW_WORKER_H
 #define CW_WORKER_H
@@ -43,6 +44,12 @@ void cw_nap(void);
  * how many calls failed. */
 size_t cw_run_calls(struct cw_worker *workers, size_t count, const struct cw_request *request, const char *chosen,
 	      int64_t limit_ms, int64_t (*stopped_time)(void *whose), void *whose);
+
+/* Whether a worker, ours or that of a dead cw-gpu, is copying to or from the arenas of this process. */
+int cw_is_copying(pid_t target);
+
+/* A descriptor that workers close, because somebody waits for its end to learn of ours; or -1. */
+extern int cw_not_for_workers;
 
 void cw_stop_workers(struct cw_worker *workers, size_t count);
 

@@ -23,6 +23,7 @@ class Options(TypedDict, total=False):
     cluster: str | PathLike[str]
     max_pause: timedelta | str
     carry_size: int | str
+    gpu_custom_storage: bool
     threads: int
     limit_memory: int | str
     """The most memory that an operation may use for its buffers: bytes, or a size such as `2G`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from verdicts import Facts, StepFailedError
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch, QuiesceStep
+from cw_snapshot.snapshot.gpu import arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import process_info, procfs
@@ -63,21 +65,35 @@ def _cut(ranks: NcclRanks) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def hold(tree: Tree, log: Path, facts: Facts) -> None:
+def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
+    running = gpu_inventory.contexts()
+    gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), running, pids)
+    if not (sizes := arenas.expected_sizes(gpus, running, pids)):
+        raise StepFailedError("nvidia-smi does not say which process uses which GPU")
+    return [arenas.create(pid, uuid, size) for (pid, uuid), size in sizes.items()]
+
+
+def hold(tree: Tree, log: Path, facts: Facts, *, custom_storage: bool = False) -> None:
     """Lock, checkpoint, restore and unlock."""
     pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
-    gpu, limit = CudaBackend(pids, log), gpu_copy_limit(facts["before"]["gpu_bytes"])
+    own = _arenas_for(pids) if custom_storage else []
+    gpu, limit = CudaBackend(pids, log, arenas=own), gpu_copy_limit(facts["before"]["gpu_bytes"])
+    steps = {"prepared": gpu.prepare, "pinned": gpu.pin, "locked": gpu.lock, "held": gpu.checkpoint}
     try:
-        for name, step in (("prepared", gpu.prepare), ("locked", gpu.lock), ("held", gpu.checkpoint)):
+        for name, step in steps.items():
             step(limit)
             facts[name] = {"state": list(gpu.state().values()), **seen_of(pids)}
+        if own:
+            facts["arenas"] = [{"gpu_bytes": a.size, "file_bytes": os.fstat(a.fd).st_size} for a in own]
+            facts["huge_shared_bytes"] = procfs.meminfo().get("ShmemHugePages")
         gpu.unlock(limit)
     finally:
         gpu.end(done=False)
+        arenas.close(own)
     facts["back"] = {"state": list(gpu.state().values()), **seen_of(pids)}
     facts["seconds"] = {call: round(value, 3) for call, value in gpu.seconds.items()}
-    copied = facts["before"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
+    copied = facts["locked"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
     for name, call in (("to_host_gb_s", "checkpoint"), ("to_gpu_gb_s", "restore")):
         facts[name] = round(copied / 1e9 / max(gpu.seconds[call], 1e-6), 2)
     if facts["held"]["devices"]:

@@ -11,7 +11,7 @@ import sys
 import time
 from argparse import Namespace
 from contextlib import nullcontext, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -22,12 +22,13 @@ from verdicts import Facts, StepFailedError, Verdicts
 
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import program
 
-GROUPS = ("nccl", "gpu", "workers", "torch", "gpus", "nodes")
+GROUPS = ("nccl", "gpu", "storage", "workers", "torch", "gpus", "nodes")
 _HERE = Path(__file__).resolve().parent
 _JOB = (sys.executable, "-I", "-B", _HERE / "gpu_job.py")
 _TORCH_STEPS = 5000
@@ -70,7 +71,15 @@ class Check:
 
     def run(self) -> None:
         self._do("machine", self._machine)
-        groups = (self._nccl, self._one_gpu, self._workers, self._torch, self._all_gpus, self._nodes)
+        groups = (
+            self._nccl,
+            self._one_gpu,
+            self._storage,
+            self._workers,
+            self._torch,
+            self._all_gpus,
+            self._nodes,
+        )
         for name, group in zip(GROUPS, groups, strict=True):
             if name in (self._options.only or GROUPS):
                 group()
@@ -92,6 +101,28 @@ class Check:
         self._do("held and brought back", partial(self._parts, large))
         self._do("two ranks held together", partial(self._parts, Training("ranks", self._job(), 2)))
         self._snapshot("", small, "")
+
+    def _storage(self) -> None:
+        """The driver's custom storage calls, and a job that is taken with them and without."""
+        why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
+        lacks, option = why and f"{why}: {fix}", ("--gpu-custom-storage",)
+        training = Training("arenas", [*_JOB, "--mib", str(self._mib)], take_options=option)
+        self._do("custom storage: held and brought back", partial(self._parts, training, arenas=True), lacks)
+        self._do("custom storage: both pauses", partial(self._compare, training), lacks)
+        self._do("custom storage: kill and restore", partial(self._jobs.restore, training), lacks)
+        spread = replace(self._spread("all-arenas", []), take_options=option)
+        lacks = lacks or (self._no_nccl if spread.ranks > 1 else "needs two GPUs")
+        self._do("custom storage, all GPUs: both pauses", partial(self._compare, spread), lacks)
+        self._do("custom storage, all GPUs: kill and restore", partial(self._jobs.restore, spread), lacks)
+
+    def _compare(self, training: Training, facts: Facts) -> None:
+        """After each take the job compares all its GPU memory with what it should hold."""
+        for name, one in (("driver", replace(training, take_options=())), ("arenas", training)):
+            facts[name] = {}
+            self._jobs.take(one, facts[name])
+        if unused := [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]:
+            raise StepFailedError(f"the take did without arenas: {unused[0]['evidence']}")
+        facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
 
     def _workers(self) -> None:
         """With a communicator if possible: the workers inherit its files too."""
@@ -147,11 +178,15 @@ class Check:
         self._do(f"{title}take", partial(self._jobs.take, training), lacks)
         self._do(f"{title}kill and restore", partial(self._jobs.restore, training), lacks)
 
-    def _parts(self, training: Training, facts: Facts, *, down: bool = False, held: bool = True) -> None:
+    def _parts(
+        self, training: Training, facts: Facts, *, down: bool = False, held: bool = True, arenas: bool = False
+    ) -> None:
         self._jobs.use(training)
         with parts.communicators_down(self._jobs.tree(), facts) if down else nullcontext():
             if held:
-                parts.hold(self._jobs.tree(), self._jobs.evidence / "cw-gpu.log", facts)
+                parts.hold(
+                    self._jobs.tree(), self._jobs.evidence / "cw-gpu.log", facts, custom_storage=arenas
+                )
         self._jobs.goes_on()
 
     def _machine(self, facts: Facts) -> None:

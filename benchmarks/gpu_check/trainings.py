@@ -45,6 +45,7 @@ class Training:
     nodes: Sequence[str] = ()
     losses: Mapping[str, str] | None = None
     """The right one for each step, if the job does not check itself."""
+    take_options: Sequence[str] = ()
 
 
 class Trainings:
@@ -139,7 +140,7 @@ class Trainings:
     def take(self, training: Training, facts: Facts) -> None:
         self.make_repository()
         self.use(training)
-        words, refused = ["take", self._id, "--gpu", "--max-pause", "60s"], ""
+        words, refused = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options], ""
         try:
             report = self.command(*words)
         except RefusedError as error:

@@ -278,6 +278,12 @@ def settings_options(*names: str) -> Decorator:
             metavar="SIZE",
             help="Store large written files in the snapshot, up to this total (32M).",
         ),
+        "gpu_custom_storage": option(
+            "--gpu-custom-storage",
+            is_flag=True,
+            default=None,
+            help="With --gpu: copy GPU memory to pinned memory outside the job. Needs driver 615.",
+        ),
         "threads": option("--threads", type=int, help="Threads that read, compress and store."),
         "trust": option(
             "--trust",

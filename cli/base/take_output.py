@@ -46,7 +46,9 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.shared, f"{size_text(facts.shared_bytes)} shared memory, copied"
     yield parts.carried, f"{size_text(facts.carried_bytes)} of files, copied"
     yield parts.pages, f"{size_text(facts.read_in_pause_bytes)} of pages, stored to stay within a limit"
-    yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to the host and back"
+    place = "pinned arenas" if facts.arena_gpus else "the host"
+    yield parts.gpus, f"{size_text(facts.gpu_bytes)} of GPU memory, to {place} and back"
+    yield parts.gpu_fork, "page tables of the driver's copy of it"
     yield parts.nccl, "to take NCCL down and bring it up, as in earlier takes"
     yield parts.reserved, f"a scan of each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
 

@@ -337,6 +337,7 @@ def settings_for(begin: wire.Begin, settings: Settings) -> Settings:
         max_pause=timedelta(seconds=begin.pause_limit_seconds),
         compression=Compression(compression) if compression else settings.compression,
         carry_size=begin.take.carry_bytes if begin.take.HasField("carry_bytes") else settings.carry_size,
+        gpu_custom_storage=begin.take.gpu_custom_storage or settings.gpu_custom_storage,
         uploads=begin.uploads or settings.uploads,
     )
 

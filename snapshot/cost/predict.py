@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
+from mmap import PAGESIZE
 from typing import Any
 
 _BASE_SECONDS = 0.0075
@@ -68,6 +69,15 @@ writing a byte to a file in memory.
 _GPU_SECONDS_PER_BYTE = 1 / 3e9 + 1 / 6e9
 """The assumed seconds to copy a byte of GPU memory to the host and back, until a take has measured it. Users
 report 1 to 5 and 2 to 11 GB/s (NVIDIA/cuda-checkpoint#29 and others).
+"""
+
+_GPU_COPY_TABLES = 1.25
+"""The factor by which forking the driver's copy of GPU memory is slower per page than the small fork that we
+time: 85 ns where that takes 68. The copy is assumed to be on small pages.
+"""
+_ARENA_SECONDS_PER_BYTE = 2 / 25e9
+"""The assumed seconds to copy a byte from one GPU to its pinned arena and back, until a take has measured it.
+All GPUs copy at once.
 """
 
 _MiB = 1 << 20
@@ -172,8 +182,8 @@ class TreeSize:
     busy: float = 0.0
     """Share of the CPUs that the job uses, 0 to 1."""
     gpu_bytes: int = 0
-    """The bytes of the job's GPU memory. The driver moves them into the processes' private memory before the
-    dump.
+    """The bytes of the job's GPU memory. Before the dump they move into the processes' private memory, or
+    into arenas.
     """
     page_table_bytes: int = 0
     """The bytes of page tables of all the tree's processes (VmPTE). They are reported, but not used to
@@ -186,6 +196,10 @@ class TreeSize:
     """
     library_bytes: int = 0
     """The bytes of the job's mapped shared libraries that are copied into the snapshot after the pause."""
+    gpu_processes: int = 0
+    """The number of processes that have GPU memory."""
+    arena_gpus: int = 0
+    """The number of GPUs whose memory goes to arenas; 0 if it goes into the processes."""
 
     @property
     def small_pages(self) -> int:
@@ -231,6 +245,8 @@ class PauseParts:
     """The seconds spent storing pages before the job resumes, where the shadows might otherwise exceed its
     memory limit.
     """
+    gpu_fork: float = 0.0
+    """The seconds that the driver's copy of GPU memory adds to forking the shadows."""
 
     @property
     def total(self) -> float:
@@ -266,6 +282,8 @@ class MeasuredRates:
     """The seconds that quiescing NCCL and recreating its communicators added to this job's earlier pauses; 0
     before its first take.
     """
+    arena_seconds_per_byte: float = _ARENA_SECONDS_PER_BYTE
+    """The time to copy a byte from one GPU to an arena and back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +330,8 @@ class Prediction:
     def extra_memory_bytes(self) -> int:
         """The most extra memory that the shadows can take up, in bytes, which happens if the job rewrites all
         its private memory while they exist. Two parts always take extra memory: pages pinned for DMA, which
-        fork copies, and the host's copy of GPU memory, which only the shadows keep once the job resumes.
+        fork copies, and the host's copy of GPU memory, which only the shadows or arenas keep once the job
+        resumes.
         """
         return self.facts.private_bytes + self.facts.gpu_bytes
 
@@ -377,6 +396,12 @@ def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
     )
 
 
+def _gpu_fork_seconds(facts: TreeSize, pace: Calibration) -> float:
+    """Return how long forking the driver's copy of GPU memory takes, if the processes have equal shares."""
+    pages = 0 if facts.arena_gpus else facts.gpu_bytes / PAGESIZE
+    return pages * _GPU_COPY_TABLES * pace.page_seconds / max(1, min(facts.gpu_processes, pace.cores))
+
+
 def predict(
     facts: TreeSize, pace: Calibration, rates: MeasuredRates, spent_seconds: float = 0.0
 ) -> Prediction:
@@ -387,7 +412,10 @@ def predict(
     parts = pause_parts(facts, pace).times(rates.pause_factor)
     pages = facts.read_in_pause_bytes / rates.bytes_per_second
     gpus = rates.gpu_seconds_per_byte * facts.gpu_bytes
-    parts = replace(parts, gpus=gpus, nccl=rates.nccl_seconds, pages=pages)
+    if facts.arena_gpus:
+        gpus = rates.arena_seconds_per_byte * facts.gpu_bytes / facts.arena_gpus
+    fork = _gpu_fork_seconds(facts, pace)
+    parts = replace(parts, gpus=gpus, gpu_fork=fork, nccl=rates.nccl_seconds, pages=pages)
     work = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes
     read = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
     durable = work + parts.total - pages + (read + facts.library_bytes) / rates.bytes_per_second

@@ -85,6 +85,11 @@ class CriuExport:
                 why="criu would lose the SVE registers that its threads were using",
                 advice="restore it with `cw-snapshot restore`",
             )
+        if "arenas" in self._metadata.get("gpu", {}):
+            raise NotExportableError(
+                why="its GPU memory is not in criu's images",
+                advice="restore it with `cw-snapshot restore`, or take the job without `gpu_custom_storage`",
+            )
         carried = (f for f in (*self._files, *self._old) if f.carried)
         places = {f.carried: self._folder / CARRIED / carried_name(f) for f in carried}
         for name in streams:

@@ -41,6 +41,16 @@ class GpuLostError(CwError):
     exit_code = ExitCode.HARMED
 
 
+class GpuCopyLostError(GpuLostError):
+    """A copy of the job's GPU memory failed or was killed, and the driver can't abort one; the job is lost.
+
+    Fix: kill the job and restore it from its last snapshot. Takes without `gpu_custom_storage` make no such
+    copy.
+    """
+
+    code = "gpu-copy-lost"
+
+
 class GpuProcessStoppedError(CwError):
     """Somebody has stopped processes of the job; their GPU memory is restored once they continue.
 
@@ -60,6 +70,8 @@ class DriverFeature(Enum):
     """The driver can save a process's GPU state, and put it back on the same GPUs."""
     OTHER_GPUS = "other GPUs than it had"
     """The driver can put a process's saved GPU state on other GPUs than those it was saved from."""
+    CUSTOM_STORAGE = "GPUs from a snapshot that was taken with `gpu_custom_storage`"
+    """The driver lets us copy a process's GPU memory ourselves."""
 
 
 class GpuBackend(ABC):
@@ -115,13 +127,17 @@ class GpuBackend(ABC):
         """
         self._step("prepare", limit)
 
+    def pin(self, limit: timedelta) -> None:
+        """Allocate and pin the processes' arenas, if they have any. They keep running meanwhile."""
+        self._step("pin", limit)
+
     def lock(self, limit: timedelta) -> None:
         """Finish queued GPU work and block further calls."""
         self._step("lock", limit)
 
     def checkpoint(self, limit: timedelta) -> None:
-        """Move the processes' GPU memory into their host memory, and close their GPU device files. The job's
-        own threads are kept from running, since they could crash without that memory.
+        """Move the processes' GPU memory into their host memory or their arenas, and close their GPU device
+        files. The job's own threads are kept from running, since they could crash without that memory.
         """
         self._step("checkpoint", limit)
 
@@ -183,6 +199,10 @@ class GpuBackend(ABC):
         stopped one. Our GPU helper process stays behind, and copies their memory back to the GPUs once they
         get a SIGCONT.
         """
+
+    def end_stopped(self) -> None:
+        """Give up control of processes that stay stopped without their GPU memory, for `gpu-back`."""
+        self.end()
 
     @abstractmethod
     def end(self, *, done: bool = True) -> None:

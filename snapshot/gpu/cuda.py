@@ -12,14 +12,18 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu.arenas import Arena
 from cw_snapshot.snapshot.gpu.backend import (
     DriverFeature,
     GpuBackend,
+    GpuCopyLostError,
     GpuLostError,
     GpuProcessStoppedError,
     GpuStepFailedError,
@@ -28,13 +32,18 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
 
-_SINCE = {DriverFeature.CHECKPOINTS: (12080, 570), DriverFeature.OTHER_GPUS: (13000, 580)}
+_SINCE = {
+    DriverFeature.CHECKPOINTS: (12080, 570),
+    DriverFeature.OTHER_GPUS: (13000, 580),
+    DriverFeature.CUSTOM_STORAGE: (13040, 615),
+}
 """For each checkpoint feature that we need of NVIDIA's driver, the first CUDA version and driver release that
 have it.
 """
 _QUERY_LIMIT = timedelta(seconds=60)
 _DIED = "cw-gpu has died"
 _RESUME_STEPS = ("close", "restore", "back")
+_IN_A_COPY = ("checkpointing", "restoring")
 
 
 def describe(process: Mapping[str, Any]) -> str:
@@ -43,14 +52,19 @@ def describe(process: Mapping[str, Any]) -> str:
     """
     if process["outcome"] == "done":
         stopped = ", stopped by a signal" if process["stopped"] else ""
+
         return f"pid {process['pid']}: {process['state']}{stopped}"
+    return f"pid {process['pid']}: {_failure(process)}; it is {process['state']}"
+
+
+def _failure(process: Mapping[str, Any]) -> str:
     reason = {
         "refused": process["name"],
         "late": "did not return in time",
         "crashed": f"crashed (signal {process['result']})",
     }[process["outcome"]]
     needs = f"; driver {process['needs_driver']} or newer can" if "needs_driver" in process else ""
-    return f"pid {process['pid']}: {process['call']} {reason}{needs}; it is {process['state']}"
+    return f"{process['call']} {reason}{needs}"
 
 
 def without_cuda(pids: Sequence[int]) -> list[int]:
@@ -67,6 +81,58 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     return [p["pid"] for p in found if p["outcome"] == "refused" and p["result"] > 0]
 
 
+def allocate(arenas: Sequence[Arena], limit: timedelta) -> list[str]:
+    """Give arenas their pages before their processes exist, and try to pin them. Return lines of evidence if
+    that fails.
+    """
+    ours = [replace(arena, pid=os.getpid()) for arena in arenas]
+    words = ["pin", "--limit", str(round(limit.total_seconds() * 1000)), *gpu_arenas.arguments(ours)]
+    done = subprocess.run(
+        [program("cw-gpu"), *words, str(os.getpid())],
+        capture_output=True,
+        check=False,
+        pass_fds=gpu_arenas.descriptors(ours),
+    )
+    if not done.stdout:
+        return [f"cw-gpu exited with status {done.returncode}"]
+    answer = json.loads(done.stdout)
+    return [] if answer["ok"] else [answer["why"] or _failure(answer["processes"][0])]
+
+
+class _ArenaGuard:
+    """A second cw-gpu that holds the arenas of a take. If the first one and the take have both died, it
+    copies them back to the GPUs.
+    """
+
+    def __init__(self) -> None:
+        self._theirs, self.stdin = os.pipe()
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, arenas: Sequence[Arena], names: Sequence[str], log: Path) -> None:
+        self._process = subprocess.Popen(
+            [program("cw-gpu"), "guard", "--log", log.absolute(), *gpu_arenas.arguments(arenas), *names],
+            stdin=self._theirs,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,  # it may outlive us, and our caller waits for the end of ours
+            pass_fds=gpu_arenas.descriptors(arenas),
+            start_new_session=True,
+        )
+        assert self._process.stdout is not None
+        with self._process.stdout as output:
+            if not output.readline():
+                raise GpuStepFailedError(step="pin", evidence=["the guard of the arenas did not start"])
+        gpu_arenas.record(arenas, self._process.pid)
+
+    def send(self, line: str) -> None:
+        os.write(self.stdin, f"{line}\n".encode())  # we have the other end too, so this never fails
+
+    def close(self, *, wait: bool) -> None:
+        os.close(self._theirs)
+        os.close(self.stdin)
+        if wait and self._process is not None:
+            self._process.wait()
+
+
 class CudaBackend(GpuBackend):
     """Controls the GPU state of CUDA processes through one running cw-gpu, our helper program that calls the
     driver.
@@ -74,14 +140,22 @@ class CudaBackend(GpuBackend):
     :param replaced: given only when a snapshot is restored: maps the UUID of each GPU at the take to that of
         its replacement. If it is given and we die or abort, cw-gpu kills the half-restored processes instead
         of resuming them.
+    :param arenas: processes that have some use the driver's custom storage calls. :meth:`checkpoint` sets
+        their sizes; the caller closes them.
     """
 
     devices = ("/dev/nvidia",)
 
     def __init__(
-        self, pids: Sequence[int | str], log: Path, replaced: Mapping[str, str] | None = None
+        self,
+        pids: Sequence[int | str],
+        log: Path,
+        replaced: Mapping[str, str] | None = None,
+        arenas: Sequence[Arena] = (),
     ) -> None:
         super().__init__(pids, log)
+        self._arenas = arenas
+        self._guard = _ArenaGuard() if arenas and replaced is None else None
         self.seconds: dict[str, float] = {}
         """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
         each call concurrently, so only the slowest one's time is added.
@@ -117,11 +191,12 @@ class CudaBackend(GpuBackend):
                 timeout=_QUERY_LIMIT.total_seconds(),
                 check=False,
             )
-            version = json.loads(done.stdout)["cuda"]
+            answer = json.loads(done.stdout)
         except (subprocess.TimeoutExpired, ValueError):
             return "the driver does not report its version", fix
-        if version >= since:
-            return "", ""
+        if (version := answer["cuda"]) >= since:
+            lacks = needs is DriverFeature.CUSTOM_STORAGE and not answer["custom_storage"]
+            return ("it lacks the custom storage calls", fix) if lacks else ("", "")
         reason = (
             f"its CUDA version is {version // 1000}.{version % 1000 // 10}" if version else "no libcuda.so.1"
         )
@@ -132,10 +207,15 @@ class CudaBackend(GpuBackend):
         return gpu_inventory.read()
 
     def _start(self, names: Sequence[str]) -> None:
+        options, fds = gpu_arenas.arguments(self._arenas), gpu_arenas.descriptors(self._arenas)
+        if self._guard:
+            options += ["--guard", str(self._guard.stdin)]
+            fds.append(self._guard.stdin)
         self._process = subprocess.Popen(
-            [program("cw-gpu"), "hold", "--log", self.log, *names],
+            [program("cw-gpu"), "hold", "--log", self.log, *options, *names],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            pass_fds=fds,
             start_new_session=True,
         )
         self._read_answer()
@@ -160,7 +240,7 @@ class CudaBackend(GpuBackend):
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
         """
-        self._only_looked = name == "prepare" or (self._only_looked and name in _RESUME_STEPS)
+        self._only_looked = name == "prepare" or (self._only_looked and name in ("pin", *_RESUME_STEPS))
         answer = self._request(name, limit)
         if answer["why"] == _DIED and name in _RESUME_STEPS:
             if self._only_looked:  # what is held is not ours
@@ -177,6 +257,8 @@ class CudaBackend(GpuBackend):
             slowest = max(process["seconds"].get(call, 0.0) for process in processes)
             self.seconds[call] = self.seconds.get(call, 0.0) + slowest
         if answer["ok"]:
+            for arena, size in zip(self._arenas, answer.get("arena_bytes", ()), strict=True):
+                arena.size = size
             return []
         return [text for text in [answer["why"], *map(describe, processes)] if text]
 
@@ -192,9 +274,21 @@ class CudaBackend(GpuBackend):
         """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. The job's
         processes that the old one was tracing stopped when it died, and the new one takes them over.
         """
-        self.end(done=False)
-        self._start([f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids)))
+        self._end_session(done=False)
+        self._start(self._names())
         self._request("close", limit)
+
+    def _names(self) -> list[str]:
+        return [f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids))
+
+    def prepare(self, limit: timedelta) -> None:
+        super().prepare(limit)
+        gpu_arenas.forget(self.state())  # of an earlier take that died
+
+    def pin(self, limit: timedelta) -> None:
+        super().pin(limit)
+        if self._guard:
+            self._guard.start(self._arenas, self._names(), self.log)
 
     def _step(self, name: str, limit: timedelta) -> None:
         if evidence := self._try_step(name, limit):
@@ -202,7 +296,9 @@ class CudaBackend(GpuBackend):
 
     def unlock(self, limit: timedelta) -> None:
         if evidence := self._try_step("back", limit):
-            raise (GpuProcessStoppedError if self._waits else GpuLostError)(evidence=evidence)
+            in_copy = self._arenas and any(state in _IN_A_COPY for state in self.state().values())
+            lost = GpuCopyLostError if in_copy else GpuLostError
+            raise (GpuProcessStoppedError if self._waits else lost)(evidence=evidence)
 
     def state(self) -> Mapping[int, str]:
         return {process["pid"]: process["state"] for process in self._processes}
@@ -215,17 +311,36 @@ class CudaBackend(GpuBackend):
     def set_guard(self, pid: int) -> None:
         self._crash_instructions.append(f"guard {pid}")
         self._send(self._crash_instructions[-1])
+        if self._guard:
+            self._guard.send(self._crash_instructions[-1])
 
     def leave(self) -> None:
         self._send("guard 0")
         self._close()
+        self._end_guard("guard 0", wait=False)
+
+    def _end_guard(self, line: str, *, wait: bool) -> None:
+        guard, self._guard = self._guard, None
+        if guard:
+            guard.send(line)
+            guard.close(wait=wait)
 
     def _close(self) -> None:
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):
             self._process.stdin.close()
 
+    def end_stopped(self) -> None:
+        self._end_guard("keep", wait=False)
+        self._end_session(done=True)
+
     def end(self, *, done: bool = True) -> None:
+        self._end_session(done=done)
+        if self._guard and all(state == "running" for state in self.state().values()):
+            gpu_arenas.forget(self.state())
+        self._end_guard("done" if done else "guard 0", wait=True)
+
+    def _end_session(self, *, done: bool) -> None:
         if done:
             self._send("done")
         elif self._waits and self._half_made:  # else it waits for somebody to resume them

@@ -20,22 +20,28 @@ along with the processes.
 """
 
 
-def _name(pid: int) -> str:
+def record_name(pid: int) -> str:
+    """Return the name of the file about a process. No later process has the same."""
     return f"{pid}.{procfs.read_stat(pid).starttime}"
 
 
 def record(pids: Iterable[int], wanted: Mapping[str, int]) -> None:
     """Record how much GPU memory these stopped processes need in total to resume, in bytes per GPU."""
-    FOLDER.parent.mkdir(mode=0o755, exist_ok=True)
-    FOLDER.mkdir(mode=0o700, exist_ok=True)
-    for old in FOLDER.iterdir():
+    write_records(FOLDER, {pid: dict(wanted) for pid in pids})
+
+
+def write_records(folder: Path, records: Mapping[int, object]) -> None:
+    """Write a JSON file about each of these processes, and delete those about processes that have ended."""
+    folder.parent.mkdir(mode=0o755, exist_ok=True)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    for old in folder.iterdir():
         with suppress(procfs.ProcessGoneError):
-            if _name(int(old.name.partition(".")[0])) == old.name:
+            if record_name(int(old.name.partition(".")[0])) == old.name:
                 continue
         old.unlink(missing_ok=True)
-    for pid in pids:
+    for pid, content in records.items():
         with suppress(procfs.ProcessGoneError):
-            (FOLDER / _name(pid)).write_text(json.dumps(dict(wanted)))
+            (folder / record_name(pid)).write_text(json.dumps(content))
 
 
 def needed_by(pids: Iterable[int]) -> dict[str, int]:
@@ -43,7 +49,7 @@ def needed_by(pids: Iterable[int]) -> dict[str, int]:
     found: dict[str, int] = {}
     for pid in pids:
         with suppress(procfs.ProcessGoneError, FileNotFoundError):
-            found |= json.loads((FOLDER / _name(pid)).read_text())
+            found |= json.loads((FOLDER / record_name(pid)).read_text())
     return found
 
 
@@ -51,4 +57,4 @@ def forget(pids: Iterable[int]) -> None:
     """Delete the record of how much GPU memory these processes need, once they have it back."""
     for pid in pids:
         with suppress(procfs.ProcessGoneError):
-            (FOLDER / _name(pid)).unlink(missing_ok=True)
+            (FOLDER / record_name(pid)).unlink(missing_ok=True)

@@ -166,6 +166,13 @@ _TREE: Shape = {
         "processes": [{"pid": _number, "thread": _number}],
         "gpus": [{"uuid": _text, "name": _text, "total": _number}],
         "bytes": {"*": _number},
+        "arenas?": [
+            {
+                "pid": _number,
+                "uuid": _matches(r"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
+                "bytes": _number,
+            }
+        ],
     },
     "kernel_files?": [
         {
@@ -219,6 +226,9 @@ def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
         return MetadataProblem("its tree's schema and container contradict each other")
     if not metadata["processes"]:
         return MetadataProblem("its tree has no processes")
+    gpu = metadata.get("gpu", {})
+    if {one["pid"] for one in gpu.get("arenas", ())} - {one["pid"] for one in gpu.get("processes", ())}:
+        return MetadataProblem("its tree has GPU memory of a process that uses no GPU")
     return None
 
 

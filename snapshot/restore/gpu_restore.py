@@ -17,6 +17,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
+from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -34,6 +35,7 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.pairing import SavedGpu, guess_job_gpus, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
+from cw_snapshot.snapshot.restore.arena_restore import RestoredArenas
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
@@ -79,11 +81,14 @@ class GpuDriverTooOldError(RestoreRefusedError):
     code = "gpu-driver-too-old"
 
 
-def check_driver_version(*, other_gpus: bool) -> None:
+def check_driver_version(*, other_gpus: bool, arenas: bool = False) -> None:
     """Raise :class:`GpuDriverTooOldError` unless this machine's NVIDIA driver can restore a job onto the GPUs
     that it had at the take or, with `other_gpus`, onto different ones.
+
+    :param arenas: the snapshot has the job's GPU memory apart from its processes.
     """
     needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
+    needs = DriverFeature.CUSTOM_STORAGE if arenas else needs
     why, fix = CudaBackend.missing_support(needs)
     if why:
         raise GpuDriverTooOldError(gpus=needs.value, fix=fix, evidence=[why])
@@ -131,19 +136,38 @@ class GpuTreeRestore(TreeRestore):
 
     _pairs: Mapping[str, str] = {}
     _gpu: GpuBackend = NoGpu()
+    _arenas: RestoredArenas | None = None
 
     def plan(
         self, policy: FilePolicy, redirect_to: Path | None = None
     ) -> tuple[list[Finding], list[FileDecision]]:
         now = gpu_access.may_open([roots.pid_inside(self._target.root)], CudaBackend.inventory())
         self._pairs = _replacements(self._metadata, now)
-        check_driver_version(other_gpus=bool(self._pairs))
+        stored = self._metadata["gpu"].get("arenas")
+        check_driver_version(other_gpus=bool(self._pairs), arenas=bool(stored))
+        if stored:
+            self._arenas = RestoredArenas(stored, self._pairs)
+            self._arenas.check_room()
         _check_rdma_devices(self._metadata.get("rdma_devices", ()), self._target.root)
         findings, decisions = super().plan(policy, redirect_to)
         if self._pairs:
             evidence = ", ".join(f"{old} -> {new}" for old, new in self._pairs.items() if old != new)
             findings.append(Finding("gpus", Severity.WARNING, "other GPUs replace the job's", evidence))
         return findings, decisions
+
+    @property
+    def _copy_limit(self) -> timedelta:
+        gpu = self._metadata["gpu"]
+        return gpu_copy_limit(max(sum(gpu["bytes"].values()), sum(a["bytes"] for a in gpu.get("arenas", ()))))
+
+    def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
+        if self._arenas:
+            self._arenas.allocate(self._copy_limit)
+        return super().image_sinks(streams)
+
+    def sinks(self) -> dict[str, Any]:
+        """Return the writers of the processes' memory, and those of the arenas."""
+        return {**super().sinks(), **(self._arenas.sinks if self._arenas else {})}
 
     def _resume(self, restored: tree.Tree) -> None:
         threads = {process["pid"]: process["thread"] for process in self._metadata["gpu"]["processes"]}
@@ -152,13 +176,16 @@ class GpuTreeRestore(TreeRestore):
             for member in restored.living
             if member.ns_pid in threads
         ]
-        self._gpu = CudaBackend(names, self._guard_log, self._pairs)
+        arenas = self._arenas.of({m.ns_pid: m.pid for m in restored.living}) if self._arenas else []
+        self._gpu = CudaBackend(names, self._guard_log, self._pairs, arenas)
         held = {int(name.split(":")[0]) for name in names}
         others = tuple(member for member in restored.members if member.pid not in held)
         try:
             self._gpu.close(_THREADS)
             super()._resume(replace(restored, members=others))
-            self._gpu.restore(gpu_copy_limit(sum(self._metadata["gpu"]["bytes"].values())))
+            if arenas:
+                self._gpu.pin(self._copy_limit)
+            self._gpu.restore(self._copy_limit)
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
 
@@ -174,6 +201,11 @@ class GpuTreeRestore(TreeRestore):
             raise GpuNotRestoredError(evidence=error.evidence) from error
         gpu, self._gpu = self._gpu, NoGpu()
         gpu.end()
+
+    def end(self) -> None:
+        if self._arenas:
+            self._arenas.close()
+        super().end()
 
     def abort(self) -> None:
         self._gpu.end(done=False)  # first: a held process can't exit

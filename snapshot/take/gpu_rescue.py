@@ -5,6 +5,7 @@ driver, have died. This is what `cw-snapshot gpu-back` does.
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
@@ -65,7 +67,12 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     if pids:
         with suppress(gpu_inventory.NoInventoryError):
             gpu_inventory.wait_for(gpu_owed.needed_by(pids), timedelta(), CudaBackend.inventory)
-        _run_cw_gpu_back(pids)
+        left = gpu_arenas.RecordedArenas(pids)
+        try:
+            _run_cw_gpu_back(pids, left.arenas)
+        finally:
+            gpu_arenas.close(left.arenas)
+        left.release()
         gpu_owed.forget(pids)
     return pids
 
@@ -76,13 +83,18 @@ def _check_not_traced(pids: Sequence[int]) -> None:
         raise GpuHeldError(evidence=evidence)
 
 
-def _run_cw_gpu_back(pids: Sequence[int]) -> None:
-    # What was on the GPUs is in the processes' memory.
-    limit = gpu_copy_limit(sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids))
-    words = ["back", "--limit", str(round(limit.total_seconds() * 1000)), *map(str, pids)]
+def _run_cw_gpu_back(pids: Sequence[int], arenas: Sequence[gpu_arenas.Arena]) -> None:
+    # What was on the GPUs is in the processes' memory, or in the arenas.
+    fds = gpu_arenas.descriptors(arenas)
+    resident = sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids)
+    limit = gpu_copy_limit(resident + sum(os.fstat(fd).st_size for fd in fds))
+    words = ["back", "--limit", str(round(limit.total_seconds() * 1000))]
+    words += [*gpu_arenas.arguments(arenas), *map(str, pids)]
     # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
     # it.
-    process = subprocess.Popen([program("cw-gpu"), *words], stdout=subprocess.PIPE, start_new_session=True)
+    process = subprocess.Popen(
+        [program("cw-gpu"), *words], stdout=subprocess.PIPE, pass_fds=fds, start_new_session=True
+    )
     output, _ = process.communicate()
     if not output:
         raise GpuLostError(evidence=[f"cw-gpu exited with status {process.returncode}"])

@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
@@ -36,7 +36,7 @@ from cw_snapshot.snapshot.gpu.backend import (
     NoGpu,
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
-from cw_snapshot.snapshot.gpu.inventory import GpuDevice, GpuMemoryGoneError, NoInventoryError
+from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.guard import check_no_overlap
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.preflight.job import job_checks as preflight
@@ -84,6 +84,9 @@ class GpuTreeTake(TreeTake):
     """The error that says why the job's GPU memory could not be copied back after the pause, if so. It is
     raised only at the end of the take, so that the snapshot can still become durable.
     """
+    arena_gpus = 0
+    """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
+    _cuda_processes = 0
     _ended = False
     _restored = False
     _copy = timedelta()
@@ -109,14 +112,26 @@ class GpuTreeTake(TreeTake):
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
         if users := CudaBackend.find(facts):
             gpus = _gpus_of_job(users, CudaBackend.inventory())
-            self._gpus = gpu_inventory.attribute_to_job(gpus, gpu_inventory.contexts(), users)
-            self.gpu_bytes = sum(gpu.used for gpu in self._gpus)
+            running = gpu_inventory.contexts()
+            self._gpus = gpu_inventory.attribute_to_job(gpus, running, users)
+            self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
             found += gpu_findings.check_driver()
-            found += gpu_findings.findings(
-                facts, self._gpus, 0 if self._limits.pause is None else job.private_bytes
-            )
+            found += self._choose_storage(users, running)
+            rewritable = 0 if self._limits.pause is None else job.private_bytes
+            found += gpu_findings.findings(facts, self._gpus, rewritable, arenas=self.arena_gpus > 0)
             found += gpu_findings.check_non_cuda_processes(facts, without_cuda(users))
         return sorted(found, key=lambda finding: -finding.severity)
+
+    def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
+        """A hook for choosing where GPU memory goes. In this class it goes into the job's processes."""
+        return []
+
+    def count_gpus(self, job: TreeSize) -> TreeSize:
+        """Return a tree's size with what :meth:`preflight` has found out about its GPU memory."""
+        return replace(job, gpu_processes=self._cuda_processes, arena_gpus=self.arena_gpus)
+
+    def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
+        return CudaBackend(users, self._guard_log)
 
     def prepare(self) -> None:
         """Find the tree's processes that use GPUs, and check that the driver can save their GPU state. They
@@ -131,7 +146,7 @@ class GpuTreeTake(TreeTake):
             if users := backend.find(facts):
                 guard.record_gpus(held=True)
                 self._copy = self._copy_limit()  # until the lock there is nothing to bring back
-                self._gpu = backend(users, self._guard_log)
+                self._gpu = self._start_cuda(users) if backend is CudaBackend else AmdBackend(users)
                 self._gpu.prepare(PREPARE)
         self._to_restore = self._gpu.restore_info()
 
@@ -170,12 +185,15 @@ class GpuTreeTake(TreeTake):
         self._wanted = gpu_inventory.released(self._gpus, self._gpu.inventory())
         self._held = time.monotonic()
 
-    def stop(self) -> None:
+    def _leave_to_cw_gpu(self) -> None:
+        """Tell the guard not to continue the GPU processes if we die: their threads must be held first."""
         if self._guard is not None:
-            # If we die, the threads must be held before they may run.
             for pid in self._gpu.pids:
                 self._guard.record_stopped_before(int(pid))
             self._gpu.set_guard(self._guard.pid)
+
+    def stop(self) -> None:
+        self._leave_to_cw_gpu()
         super().stop()
         self._gpu.open(_THREADS)
 
@@ -248,6 +266,7 @@ class GpuTreeTake(TreeTake):
             # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS)
+            dismiss = gpu.end_stopped
         self._gpu = NoGpu()  # not before: after a signal abort() has to do it
         dismiss()
         if self._guard is not None:

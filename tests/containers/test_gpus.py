@@ -26,15 +26,17 @@ def start(podman: Podman, machine: Machine, command: list[object], *gpus: int) -
     return podman.run(command, volumes=volumes, options=machine.podman_options(*gpus), memory=1 << 30)
 
 
+@pytest.mark.parametrize("arenas", [False, True])
 def test_a_job_moves_to_the_gpus_of_its_new_container(
-    engine: Engine, podman: Podman, machine: Machine
+    engine: Engine, podman: Podman, machine: Machine, arenas: bool
 ) -> None:
+    engine.environment |= {"FAKE_CUDA_VERSION": "13040", "CW_SNAPSHOT_GPU_CUSTOM_STORAGE": str(arenas)}
     old = start(podman, machine, ["/job", "/dev/nvidia2", fake_gpu.KIB, 50000], 1, 2)
     small, new = (start(podman, machine, ["sleep", "infinity"], *gpus) for gpus in ([3], [3, 4]))
     old.await_log("0 2 ")
     machine.show({0: 70_000, 2: 100, 4: 60_000}, mig=[0])
     report = engine.take("job", "--pid", str(old.pid), "--gpu", "--stop")
-    assert report["predicted"]["gpu_bytes"] == 100 << 20
+    assert (report["predicted"]["gpu_bytes"], report["predicted"]["arena_gpus"]) == (100 << 20, arenas)
     last = fake_gpu.steps_of(old.logs().splitlines())[-1]
     machine.show({1: 80_000, 2: 80_000})
     refused = engine.run("restore", "latest:job", "--into", str(small.pid), "--json")

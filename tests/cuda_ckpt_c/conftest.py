@@ -14,7 +14,7 @@ from tests.criu_cow_c.conftest import SANITIZERS
 from tests.engine import eventually
 from tests.shared import shared
 
-PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c")
+PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c", "arenas.c")
 
 
 @pytest.fixture(scope="session")

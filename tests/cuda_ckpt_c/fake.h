@@ -11,7 +11,11 @@
 #define FAKE_MAGIC 0x4155444345414641ull
 #define GPU_MEMORY ((uint64_t *)(FAKE_AT + (1 << 20)))
 
-enum { FAKE_LOCK = 1, FAKE_CHECKPOINT, FAKE_RESTORE, FAKE_UNLOCK };
+/* The last four begin and complete a checkpoint or restore with custom storage. */
+enum {
+	FAKE_LOCK = 1, FAKE_CHECKPOINT, FAKE_RESTORE, FAKE_UNLOCK,
+	FAKE_BEGIN_OUT, FAKE_COMPLETE_OUT, FAKE_BEGIN_IN, FAKE_COMPLETE_IN,
+};
 
 struct fake_process {
 	uint64_t magic;

@@ -4,7 +4,8 @@
  * NVIDIA/cuda-checkpoint's). That a real driver behaves so, it can't show.
  *
  * FAKE_CUDA_VERSION   13000 if not set, as of driver 580; 12080, of 570, knows no other GPUs; built with OLD_DRIVER it
- *                     lacks the functions, as before 570
+ *                     lacks the functions, as before 570. From 13040 on, as of 615, it has custom storage
+ * FAKE_CUDA_TWO_GPUS  if set, custom storage finds the last quarter of a process's memory on the next GPU
  * FAKE_CUDA_INIT      if set, every call wants the caller's cuInit, and not a restore alone
  * FAKE_CUDA_GPUS      UUID=FREE_BYTES for each GPU of the machine, separated by commas; or a file with that.
  *                     The UUID of /dev/nvidiaN ends with N + 1; a container that has such files has only their GPUs
@@ -23,6 +24,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -59,7 +61,7 @@ API int cuGetErrorName(int error, const char **name)
 	} names[] = { { 1, "CUDA_ERROR_INVALID_VALUE" },	{ 2, "CUDA_ERROR_OUT_OF_MEMORY" },
 		      { 3, "CUDA_ERROR_NOT_INITIALIZED" },	{ 304, "CUDA_ERROR_OPERATING_SYSTEM" },
 		      { 401, "CUDA_ERROR_ILLEGAL_STATE" },	{ 600, "CUDA_ERROR_NOT_READY" },
-		      { 801, "CUDA_ERROR_NOT_SUPPORTED" } };
+		      { 201, "CUDA_ERROR_INVALID_CONTEXT" },	{ 801, "CUDA_ERROR_NOT_SUPPORTED" } };
 
 	for (size_t i = 0; i < sizeof(names) / sizeof(*names); i++)
 		if (names[i].error == error) {
@@ -132,6 +134,13 @@ static int wait_for_peer(int rank, uint32_t limit_ms)
 	return 0;
 }
 
+static int has_custom_storage(void)
+{
+	int version;
+
+	return !cuDriverGetVersion(&version) && version >= 13040;
+}
+
 static int ask(int pid, int call, const char *name, uint32_t limit_ms)
 {
 	struct fake_process process;
@@ -146,6 +155,10 @@ static int ask(int pid, int call, const char *name, uint32_t limit_ms)
 	int result = fake_fault("FAKE_CUDA_FAULTS", name, pid, process.rank);
 	if (!result && call == FAKE_LOCK)
 		result = wait_for_peer(process.rank, limit_ms);
+	/* With custom storage, the worker of a dead cw-gpu and that of a new one both call. */
+	if (!result && has_custom_storage() &&
+	    (flock(fd, LOCK_EX) || pread(fd, &process, sizeof(process), FAKE_AT) != sizeof(process)))
+		result = CUDA_ERROR_OPERATING_SYSTEM;
 	if (!result) {
 		uint32_t number = process.asked + 1;
 		process.call = call;
@@ -212,8 +225,12 @@ API int cuCheckpointProcessLock(int pid, const struct cw_lock_args *args)
 	return ask(pid, FAKE_LOCK, "lock", args ? args->timeout_ms : 0);
 }
 
+static int begin_operation(int pid, int out, struct cw_storage **told);
+
 API int cuCheckpointProcessCheckpoint(int pid, const struct cw_checkpoint_args *args)
 {
+	if (args && args->custom_storage && has_custom_storage() && zero(args->reserved, sizeof(args->reserved)))
+		return begin_operation(pid, 1, args->custom_storage);
 	if (args && !zero(args, sizeof(*args)))
 		return CUDA_ERROR_INVALID_VALUE;
 	return ask(pid, FAKE_CHECKPOINT, "checkpoint", 0);
@@ -298,7 +315,8 @@ API int cuCheckpointProcessRestore(int pid, const struct cw_restore_args *args)
 	if (fd < 0)
 		return CUDA_ERROR_NOT_INITIALIZED;
 	cuDriverGetVersion(&version);
-	if (args && (args->reserved || args->custom_storage || !zero(args->reserved1, sizeof(args->reserved1)) ||
+	if (args && (args->reserved || (args->custom_storage && !has_custom_storage()) ||
+		     !zero(args->reserved1, sizeof(args->reserved1)) ||
 		     (version < 13000 && !zero(args, sizeof(*args))))) {
 		close(fd);
 		return CUDA_ERROR_INVALID_VALUE;
@@ -336,6 +354,10 @@ API int cuCheckpointProcessRestore(int pid, const struct cw_restore_args *args)
 	} else if (pwrite(fd, gpu, 16, FAKE_AT + offsetof(struct fake_process, gpu)) != 16)
 		result = CUDA_ERROR_OPERATING_SYSTEM;
 	close(fd);
+	if (!result && args && args->custom_storage)
+		return begin_operation(pid, 0, args->custom_storage);
 	return result ? result : ask(pid, FAKE_RESTORE, "restore", 0);
 }
+
+#include "fake_storage.c"
 #endif

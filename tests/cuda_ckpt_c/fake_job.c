@@ -19,7 +19,7 @@ static volatile struct fake_process *self;
 
 static void *synchronize(void *none)
 {
-	while (self->state != CU_PROCESS_STATE_CHECKPOINTED)
+	while (self->state < CU_PROCESS_STATE_CHECKPOINTED)
 		usleep(500);
 	raise(SIGSEGV);
 	return none;

@@ -122,6 +122,7 @@ static int restore(void)
 	take_gpu();
 	memcpy(GPU_MEMORY, host_copy, self->bytes);
 	munmap(host_copy, self->bytes);
+	host_copy = NULL;
 	return CU_PROCESS_STATE_LOCKED;
 }
 
@@ -140,10 +141,15 @@ static int lock(void)
 static int obey(int call)
 {
 	static const int from[] = { -1, CU_PROCESS_STATE_RUNNING, CU_PROCESS_STATE_LOCKED,
-				    CU_PROCESS_STATE_CHECKPOINTED, CU_PROCESS_STATE_LOCKED };
+				    CU_PROCESS_STATE_CHECKPOINTED, CU_PROCESS_STATE_LOCKED,
+				    CU_PROCESS_STATE_LOCKED, CU_PROCESS_STATE_CHECKPOINTING,
+				    CU_PROCESS_STATE_CHECKPOINTED, CU_PROCESS_STATE_RESTORING };
 
 	if (call && self->state != from[call])
 		return CUDA_ERROR_ILLEGAL_STATE;
+	/* A guess: the header does not say what a restore of the other kind does. */
+	if ((call == FAKE_RESTORE && !host_copy) || (call == FAKE_BEGIN_IN && host_copy))
+		return CUDA_ERROR_INVALID_VALUE;
 	if (call == FAKE_LOCK) {
 		if (self->communicators)
 			return 801; /* CUDA_ERROR_NOT_SUPPORTED */
@@ -155,6 +161,17 @@ static int obey(int call)
 		checkpoint();
 	} else if (call == FAKE_RESTORE) {
 		self->state = restore();
+	} else if (call == FAKE_BEGIN_OUT) {
+		self->state = CU_PROCESS_STATE_CHECKPOINTING;
+	} else if (call == FAKE_COMPLETE_OUT) {
+		reserve_addresses(GPU_MEMORY, self->bytes);
+		close_devices();
+		self->state = CU_PROCESS_STATE_CHECKPOINTED;
+	} else if (call == FAKE_BEGIN_IN) {
+		take_gpu();
+		self->state = CU_PROCESS_STATE_RESTORING;
+	} else if (call == FAKE_COMPLETE_IN) {
+		self->state = CU_PROCESS_STATE_LOCKED;
 	} else if (call == FAKE_UNLOCK) {
 		self->state = CU_PROCESS_STATE_RUNNING;
 		pthread_mutex_unlock(&fake_calls);

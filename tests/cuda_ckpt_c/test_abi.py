@@ -21,6 +21,14 @@ cw_gpu_pair size 32
 cw_gpu_pair.old_uuid 0
 cw_gpu_pair.new_uuid 16
 cw_unlock_args size 64
+cw_storage size 24
+cw_storage.operation 0
+cw_storage.gpus 8
+cw_storage.count 16
+cw_storage_gpu size 24
+cw_storage_gpu.address 0
+cw_storage_gpu.size 8
+cw_storage_gpu.stream 16
 """
 """As compiled from cuda.h of CUDA 12.8 to 13.5."""
 

@@ -57,11 +57,25 @@ def nodes(
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", str(fakes["driver"]))
     monkeypatch.setenv("FAKE_CUDA_FAULTS", str(faults))
+    monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
     made = GpuNodes(engine, make_lab, monkeypatch)
     made.driver = faults
     with fake_gpu.device(Path(f"/dev/nvidia-cw-nodes-{os.getpid()}")) as device:
         made.start(fakes["job"], device)
         yield made
+
+
+def test_the_option_for_custom_storage_reaches_the_agents(nodes: GpuNodes) -> None:
+    engine = nodes.engine
+    engine.ok("take", "gpus", "--gpu", "--gpu-custom-storage", "--stop")
+    nodes.driver.write_text("copy-in 1 304\n")
+    assert engine.run("restore", "latest:gpus", "--nodes", "n2,n1").code == 4
+    nodes.driver.write_text("")
+    engine.ok("restore", "latest:gpus", "--nodes", "n2,n1")
+    log = nodes.trains()
+    for rank in range(RANKS):
+        steps = sorted(fake_gpu.steps_of(log, rank))
+        assert steps == list(range(1, len(steps) + 1))
 
 
 def test_a_take_and_a_restore_of_the_gpus_of_two_nodes(nodes: GpuNodes) -> None:

@@ -98,13 +98,28 @@ def judged(steps: dict[str, Any], verdict: str) -> dict[str, str]:
 
 
 def test_a_machine_on_which_all_works() -> None:
-    steps = check("--only=nccl", "--only=gpu", "--only=torch")
+    steps = check("--only=nccl", "--only=gpu", "--only=storage", "--only=torch")
     assert not judged(steps, "FAILED")
-    assert {name.partition(":")[0] for name in judged(steps, "skipped")} == {"torch"}
+    skipped = {name.partition(":")[0] for name in judged(steps, "skipped")}
+    assert skipped == {"torch", "custom storage", "custom storage, all GPUs"}
     assert steps["machine"]["facts"]["pcie_gb_s"] == 63.0
     held = steps["NCCL, two ranks on one GPU: down, held and up"]["facts"]["held"]
     assert (held["devices"], held["state"]) == ({}, ["checkpointed"] * 2)
     assert steps["take"]["facts"]["pause_seconds"] > 0
+
+
+@pytest.mark.parametrize("one_gpu", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_custom_storage(one_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
+    if one_gpu:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    steps = check("--only=storage")
+    assert not judged(steps, "FAILED")
+    assert len(judged(steps, "skipped")) == 2 * one_gpu
+    assert [
+        one["gpu_bytes"] for one in steps["custom storage: held and brought back"]["facts"]["arenas"]
+    ] == [17 << 20]
+    assert steps["custom storage: both pauses"]["facts"]["pause_ratio"] > 0
 
 
 def test_forked_workers() -> None:

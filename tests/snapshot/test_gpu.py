@@ -131,8 +131,14 @@ def test_a_driver_that_can_not_restore_is_refused_by_the_plan(monkeypatch: pytes
 @pytest.mark.usefixtures("driver")
 @pytest.mark.parametrize(
     ("version", "lacks"),
-    [(12040, [*DriverFeature]), (12080, [DriverFeature.OTHER_GPUS]), (13000, []), (13010, [])],
-    ids=["driver550", "driver570", "driver580", "driver590"],
+    [
+        (12040, [*DriverFeature]),
+        (12080, [DriverFeature.OTHER_GPUS, DriverFeature.CUSTOM_STORAGE]),
+        (13000, [DriverFeature.CUSTOM_STORAGE]),
+        (13010, [DriverFeature.CUSTOM_STORAGE]),
+        (13040, []),
+    ],
+    ids=["driver550", "driver570", "driver580", "driver590", "driver615"],
 )
 def test_what_a_driver_can_do(
     monkeypatch: pytest.MonkeyPatch, version: int, lacks: list[DriverFeature]

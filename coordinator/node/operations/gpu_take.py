@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import time
 
+from cw_snapshot.coordinator.node.operations.participant import OperationContext
 from cw_snapshot.coordinator.node.operations.take import TakeParticipant
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreflightResult
+from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
+from cw_snapshot.snapshot.cost.predict import TreeSize
+from cw_snapshot.snapshot.gpu.backend import GpuCopyLostError
+from cw_snapshot.snapshot.take.arena_take import ArenaTreeTake
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 
 class GpuTakeParticipant(TakeParticipant):
@@ -20,11 +26,18 @@ class GpuTakeParticipant(TakeParticipant):
     that have more GPU memory to copy.
     """
 
-    _kind = GpuTreeTake
     _preflight_result: PreflightResult
     """The result of preflight. It runs before the GPUs are locked (phase PLAN), and is reported later, when
     criu starts (phase OPEN).
     """
+
+    def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
+        super().__init__(request, context)
+        self._kind = ArenaTreeTake if self._settings.gpu_custom_storage else GpuTreeTake
+
+    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
+        assert isinstance(node, GpuTreeTake)
+        return node.count_gpus(facts)
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {
@@ -72,3 +85,7 @@ class GpuTakeParticipant(TakeParticipant):
         if not self._request.stop:
             self._with_gpus.release()
         return self._pause_over()
+
+    def explain(self, error: BaseException) -> BaseException:
+        # The job may have crashed by now, but not by its own fault.
+        return error if isinstance(error, GpuCopyLostError) else super().explain(error)

@@ -49,7 +49,7 @@ from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.snapshot.containers import preflight_checks
 from cw_snapshot.snapshot.cost import tree_size
-from cw_snapshot.snapshot.cost.predict import Prediction
+from cw_snapshot.snapshot.cost.predict import Prediction, TreeSize
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -161,6 +161,7 @@ class TakeParticipant(Participant):
         facts = replace(
             facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
         )
+        facts = self._count_gpus(node, facts)
         self._budget = ShadowBudget(tree, facts, self._settings.limit_memory or default_memory())
         findings += self._budget.findings(goes_on=not request.stop)
         facts = replace(facts, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
@@ -174,6 +175,10 @@ class TakeParticipant(Participant):
         if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
             raise PreflightRefusedError(bad)
         return node, predicted
+
+    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
+        """A hook for adding to a tree's size how its GPU memory is copied."""
+        return facts
 
     def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
         """A hook for dropping preflight findings that don't apply to this take. This class keeps all; the

@@ -70,7 +70,8 @@ class TakePredictor:
             limit=deadlines.collapse_limit(len(candidates) * tree_size.HUGE_BYTES),
         )
         # Keep the earlier CPU load, so the report shows only the gain from huge pages.
-        after = replace(tree_size.read(tree), busy=before.facts.busy, gpu_bytes=before.facts.gpu_bytes)
+        kept = ("busy", "gpu_bytes", "gpu_processes", "arena_gpus")
+        after = replace(tree_size.read(tree), **{name: getattr(before.facts, name) for name in kept})
         return CollapseReport(done, before.pause_seconds, self.predict(after).pause_seconds)
 
 

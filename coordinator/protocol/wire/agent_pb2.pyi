@@ -268,7 +268,7 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ..., uploads: _Optional[int] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "group", "previous")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "gpu_custom_storage", "group", "previous")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
@@ -278,6 +278,7 @@ class BeginTake(_message.Message):
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SHELF_FIELD_NUMBER: _ClassVar[int]
     CARRY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GPU_CUSTOM_STORAGE_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     root: int
@@ -289,9 +290,10 @@ class BeginTake(_message.Message):
     nccl_seconds: float
     shelf: str
     carry_bytes: int
+    gpu_custom_storage: bool
     group: Group
     previous: str
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ..., group: _Optional[_Union[Group, _Mapping]] = ..., previous: _Optional[str] = ...) -> None: ...
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ..., gpu_custom_storage: bool = ..., group: _Optional[_Union[Group, _Mapping]] = ..., previous: _Optional[str] = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("trees", "host", "key")

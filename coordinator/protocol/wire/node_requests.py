@@ -58,6 +58,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
                 compression=settings.compression.value,
                 carry_bytes=settings.carry_size,
                 gpu=request.gpu,
+                gpu_custom_storage=settings.gpu_custom_storage,
                 shelf=request.shelf,
                 previous="" if request.previous is None else json.dumps(request.previous),
                 nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,

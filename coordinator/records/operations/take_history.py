@@ -52,6 +52,8 @@ class PastTake:
     """How many seconds of the take's pause were spent on NCCL: from blocking its calls until the GPU driver
     had blocked all of the job's CUDA calls, plus from unblocking those until NCCL had reconnected.
     """
+    arena_gpus: int = 0
+    """The number of GPUs whose memory went to arenas, all at once."""
 
 
 def past_takes(state_dir: Path) -> Iterator[PastTake]:
@@ -81,6 +83,7 @@ def _past_take(record: Any) -> PastTake | None:
             _pause_ratio(result),
             _gpu_seconds_per_byte(result),
             _nccl_seconds(result),
+            (result["predicted"] or {}).get("arena_gpus", 0),
         )
     except (KeyError, TypeError):  # written by a version that recorded less
         return None
@@ -124,8 +127,10 @@ def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, c
     factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_MEDIAN_TAKES])
     assumed = float(ASSUMED_RATE_OF_CORE * cores)
     found = MeasuredRates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
-    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace][:_MEDIAN_TAKES]:
+    if gpu_paces := [t.gpu_pace for t in takes if t.gpu_pace and not t.arena_gpus][:_MEDIAN_TAKES]:
         found = replace(found, gpu_seconds_per_byte=median(gpu_paces))
+    if paces := [t.gpu_pace * t.arena_gpus for t in takes if t.gpu_pace and t.arena_gpus][:_MEDIAN_TAKES]:
+        found = replace(found, arena_seconds_per_byte=median(paces))
     if nccl := [t.nccl_seconds for t in takes if t.job == job and t.nccl_seconds][:_MEDIAN_TAKES]:
         found = replace(found, nccl_seconds=median(nccl))
     for chosen, source in (

@@ -6,9 +6,11 @@ not seen a real driver ourselves (docs/guides/gpu.md).
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
@@ -55,11 +57,14 @@ and again in its shadow.
 """
 
 
-def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0) -> list[Finding]:
+def findings(
+    facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0, *, arenas: bool = False
+) -> list[Finding]:
     """Return findings about uses of GPUs that are known to break a take.
 
     :param gpus: the job's GPUs, each with the memory that the job uses on it.
     :param rewritable: bytes of host memory that the job may rewrite while its snapshot is stored.
+    :param arenas: GPU memory goes to arenas, and not into the job's processes.
     """
     pids = CudaBackend.find(facts)
     using = [one for one in facts if one.member.pid in pids]
@@ -86,7 +91,12 @@ def findings(facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable
             )
         )
     if pids and copied:
-        found.append(check_host_memory(copied, rewritable, cgroups.memory_of(pids)))
+        jobs = cgroups.memory_of(pids)
+        found.append(
+            check_arena_memory(copied, rewritable, cgroups.memory_of([os.getpid()]), jobs)
+            if arenas
+            else check_host_memory(copied, rewritable, jobs)
+        )
     found.append(
         Finding(
             GPU_CODE + "-untested",
@@ -103,6 +113,14 @@ def check_driver() -> Iterator[Finding]:
     why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
     if why:
         yield refusal("gpu-driver", "the driver can't checkpoint processes", why, fix)
+
+
+def no_custom_storage(why: str, fix: str) -> Finding:
+    """Return the warning that the setting `gpu_custom_storage` has no effect on this take."""
+    what = (
+        "gpu_custom_storage is not used, so the driver copies GPU memory into the job and the pause is longer"
+    )
+    return Finding("gpu-custom-storage", Severity.WARNING, what, why, fix)
 
 
 def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]) -> list[Finding]:
@@ -247,6 +265,21 @@ def mps_server(
             if named and user(path.parent) in users and serves(int(path.parent.name)):
                 return int(path.parent.name)
     return None
+
+
+def check_arena_memory(
+    copied: int, rewritable: int, ours: Sequence[cgroups.MemoryGroup], jobs: Sequence[cgroups.MemoryGroup]
+) -> Finding:
+    """Return a finding on whether arenas for the job's GPU memory fit into host memory. They count in our own
+    cgroups, `ours`, until the snapshot is stored. What the job rewrites matters only where those are the
+    job's too.
+    """
+    shared = [group for group in ours if group.place in {one.place for one in jobs}]
+    found = check_host_memory(copied, 0, ours)
+    if found.severity is Severity.OK and shared:
+        found = max(found, check_host_memory(copied, rewritable, shared), key=lambda one: one.severity)
+    fix = "free memory, or raise the memory limit of this command or of the agent, in which arenas count"
+    return found if found.severity is Severity.OK else replace(found, fix=fix)
 
 
 def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:

@@ -101,9 +101,11 @@ class ShadowBudget:
     """
 
     def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
+        # Arenas are in our cgroups, and neither in the job's processes nor in their shadows.
+        self._arenas = facts.gpu_bytes if facts.arena_gpus else 0
         pids, self._facts, self._needs = (
             [member.pid for member in tree.living],
-            facts,
+            replace(facts, gpu_bytes=facts.gpu_bytes - self._arenas),
             headroom.overhead(facts),
         )
         self._folders = cgroups.folders(pids, "memory")
@@ -121,9 +123,8 @@ class ShadowBudget:
         return self._ours if group.place in self._shared else 0
 
     def _demand(self, group: MemoryGroup) -> MemoryDemand:
-        return MemoryDemand(
-            self._needs.rewritable, self._needs.clone + self._facts.gpu_bytes, self._own_bytes_in(group)
-        )
+        copy = self._facts.gpu_bytes + (self._arenas if group.place in self._shared else 0)
+        return MemoryDemand(self._needs.rewritable, self._needs.clone + copy, self._own_bytes_in(group))
 
     # -- before the pause ---------------------------------------------------------------
 

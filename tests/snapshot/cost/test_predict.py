@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import fields, replace
+from datetime import timedelta
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.node.operations.take_errors import PauseTooLongError, refuse_if_too_long
 from cw_snapshot.snapshot.cost.predict import (
     Calibration,
     ForkSize,
@@ -169,6 +172,20 @@ def test_gpu_memory_goes_to_the_host_and_back() -> None:
     rates = replace(RATES, pause_factor=2.0, gpu_seconds_per_byte=1e-9)
     without, having = (predict(replace(FEW, gpu_bytes=size), Calibration(), rates) for size in (0, 10**10))
     assert having.parts.gpus == pytest.approx(10)
-    assert having.pause_seconds == pytest.approx(without.pause_seconds + 10)
-    assert having.durable_seconds == pytest.approx(without.durable_seconds + 10 + 10**10 / 100e6)
+    assert (fork := having.parts.gpu_fork) == pytest.approx(85e-9 * 10**10 / os.sysconf("SC_PAGESIZE"))
+    assert having.pause_seconds == pytest.approx(without.pause_seconds + 10 + fork)
+    assert having.durable_seconds == pytest.approx(without.durable_seconds + 10 + fork + 10**10 / 100e6)
     assert having.extra_memory_bytes == without.extra_memory_bytes + 10**10
+
+
+def test_the_fork_of_the_gpu_copy_counts_against_the_limit_and_arenas_do_not() -> None:
+    pages = 190 * 10**9 // 4096
+    node = replace(FEW, gpu_bytes=8 * pages * os.sysconf("SC_PAGESIZE"), gpu_processes=8)
+    forked = predict(node, Calibration(cores=128), RATES)
+    assert forked.parts.gpu_fork == pytest.approx(3.94, abs=0.01)
+    refuse_if_too_long(forked, timedelta(seconds=5))
+    with pytest.raises(PauseTooLongError):
+        refuse_if_too_long(predict(node, Calibration(cores=4), RATES), timedelta(seconds=5))
+    arenas = predict(replace(node, arena_gpus=8), Calibration(cores=4), RATES)
+    refuse_if_too_long(arenas, timedelta(seconds=0.1))
+    assert arenas.parts.gpus == pytest.approx(2 * node.gpu_bytes / 8 / 25e9)

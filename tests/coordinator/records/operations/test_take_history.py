@@ -103,6 +103,15 @@ def test_reading_the_records(tmp_path: Path) -> None:
     assert oldest == PastTake("a", "/r", 7, 3, 1.5, pytest.approx(3.0))
 
 
+def test_copies_to_arenas_have_a_rate_of_their_own() -> None:
+    takes = [
+        PastTake("a", "/r", 0, 0, 0, None, 1e-9),
+        PastTake("a", "/r", 0, 0, 0, None, 1e-11, arena_gpus=8),
+    ]
+    rates = predict_rates(takes, "a", "/r", 1)
+    assert (rates.gpu_seconds_per_byte, rates.arena_seconds_per_byte) == (1e-9, 8e-11)
+
+
 def test_how_fast_gpu_memory_was_copied(tmp_path: Path) -> None:
     assert predict_rates([], "a", "/r", 1).gpu_seconds_per_byte == pytest.approx(0.5e-9)
     parts = {"locked": 1.0, "held": 4.0, "shadowed": 4.5, "went": 5.5}

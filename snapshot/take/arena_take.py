@@ -1,0 +1,98 @@
+"""Taking one tree with GPUs by the driver's custom storage calls (the setting `gpu_custom_storage`).
+
+The phases are those of gpu_take.py. But GPU memory goes to our arenas instead of into the job's processes,
+so criu and the shadows never see it, and each arena is stored as a stream of its own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.gpu import arenas
+from cw_snapshot.snapshot.gpu.arenas import Arena
+from cw_snapshot.snapshot.gpu.backend import DriverFeature, GpuBackend
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.inventory import GpuContext
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
+from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.snapshot.preflight.gpu import gpu_findings
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+
+
+class ArenaBytes(FileBytes):
+    """Reads the GPU memory in an arena, whose file may be longer."""
+
+    def __init__(self, arena: Arena) -> None:
+        super().__init__(Path(f"/proc/{os.getpid()}/fd/{arena.fd}"))
+        self.arena, self.size = arena, arena.size
+
+
+class ArenaTreeTake(GpuTreeTake):
+    """The take of a tree whose GPU memory goes to arenas. Where that is not possible, preflight warns, and
+    the take is that of :class:`GpuTreeTake`.
+    """
+
+    _expected: Mapping[tuple[int, str], int] = {}
+    """The bytes to pin, by pid and GPU."""
+    _arenas: Sequence[Arena] = ()
+    _ns_pids: Mapping[int, int] = {}
+
+    def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
+        why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
+        if why:
+            return [gpu_findings.no_custom_storage(f"the driver is too old: {why}", fix)]
+        if (expected := arenas.expected_sizes(self._gpus, running, users)) is None:
+            why = "nvidia-smi does not say which of the job's processes uses which GPU"
+            return [gpu_findings.no_custom_storage(why, "run cw-snapshot in the node's pid namespace")]
+        self._expected, self.arena_gpus = expected, len({uuid for _, uuid in expected})
+        return []
+
+    def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
+        self._arenas = [arenas.create(*key, size) for key, size in self._expected.items() if key[0] in users]
+        return CudaBackend(users, self._guard_log, arenas=self._arenas)
+
+    def prepare(self) -> None:
+        super().prepare()
+        if self._arenas:
+            inside = (process["pid"] for process in self._to_restore)
+            self._ns_pids = dict(zip(map(int, self._gpu.pids), inside, strict=True))
+            self._gpu.pin(self._copy)
+
+    def hold(self) -> None:
+        if self._arenas:  # if cw-gpu dies with us, the guard finds the processes stopped from now on
+            self._leave_to_cw_gpu()
+        super().hold()
+
+    def streams(self) -> list[TakeStream]:
+        found = [
+            TakeStream(
+                arenas.stream_name(self._ns_pids[arena.pid], arena.uuid),
+                ArenaBytes(arena),
+                f"gpu-{number}",
+                arena.size,
+            )
+            for number, arena in enumerate(self._arenas)
+        ]
+        # Shadows first: they cost more memory the longer they live, and arenas don't.
+        return super().streams() + found
+
+    @property
+    def extra_memory_bytes(self) -> int:
+        return super().extra_memory_bytes + sum(max(0, arena.size) for arena in self._arenas)
+
+    def metadata(self) -> dict[str, Any]:
+        found = super().metadata()
+        if self._arenas:  # within `gpu`, so that older versions refuse the snapshot
+            found["gpu"]["arenas"] = [
+                {"pid": self._ns_pids[arena.pid], "uuid": arena.uuid, "bytes": arena.size}
+                for arena in self._arenas
+            ]
+        return found
+
+    def _close(self) -> None:
+        super()._close()
+        arenas.close(self._arenas)
