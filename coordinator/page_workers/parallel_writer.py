@@ -12,11 +12,18 @@ from functools import partial, reduce
 from cw_snapshot.coordinator import thread_priority
 from cw_snapshot.coordinator.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.open_repository import repository_url
-from cw_snapshot.coordinator.page_workers.process import MOST_THREADS, PROCESS_BYTES, PageWorker, needs_worker
+from cw_snapshot.coordinator.page_workers.process import (
+    LEAST_SHARE,
+    MOST_THREADS,
+    PROCESS_BYTES,
+    PageWorker,
+    needs_worker,
+)
 from cw_snapshot.coordinator.page_workers.store_task import (
     AllRead,
     CacheFailed,
     ClaimsWanted,
+    PackCached,
     RangeRead,
     StoreStatus,
     StoreTask,
@@ -35,9 +42,6 @@ from cw_snapshot.storage.interfaces import ChunkBroker, PageSource
 from cw_snapshot.storage.pages import Run
 from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import WriterSizes
-
-_LEAST_SHARE = 256 << 20
-"""The least part of a take's memory for which a worker is started."""
 
 
 class ParallelWriter(MemorySharingWriter):
@@ -61,7 +65,7 @@ class ParallelWriter(MemorySharingWriter):
         self._config = repository.config
         self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
         self._limit = self._allowed = memory
-        self._most_workers = max(0, min(settings.threads, settings.upload_limit, memory // _LEAST_SHARE - 1))
+        self._most_workers = max(0, min(settings.threads, settings.upload_limit, memory // LEAST_SHARE - 1))
         self._room = threading.Semaphore(self._most_workers)
         self._large: set[str] = set()
         """The streams for workers that are not stored yet."""
@@ -101,11 +105,7 @@ class ParallelWriter(MemorySharingWriter):
         with self._dividing:
             for name, source in streams:
                 possible = self._most_workers and isinstance(source, ProcessPages | FileBytes)
-                if (
-                    possible
-                    and not self._behind
-                    and needs_worker(sum(nbytes for _, nbytes in source.runs()), self._settings)
-                ):
+                if possible and needs_worker(sum(nbytes for _, nbytes in source.runs()), self._settings):
                     self._large.add(name)
             self.resize(self._allowed)
 
@@ -144,14 +144,14 @@ class ParallelWriter(MemorySharingWriter):
         return self._allowed // (self._workers + 1)
 
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
-        settings, workers = self._settings, self._workers
+        settings, workers, behind = self._settings, self._workers, self._behind
         return StoreTask(
             pages,
             begin,
             report_reads,
             repository_url(settings),
             self._config,
-            None,
+            behind.entry if behind and not behind.troubles else None,
             settings.compression,
             threads=min(MOST_THREADS, settings.threads // workers),
             uploads=settings.upload_limit // workers,
@@ -176,6 +176,8 @@ class ParallelWriter(MemorySharingWriter):
                 was_read(start, end)
             case AllRead():
                 source.finish()
+            case PackCached(pack, digest, size) if self._behind:
+                self._behind.upload_cached(pack, digest, size)
             case CacheFailed(why) if self._behind:
                 self._behind.troubles.append(why)
             case _:

@@ -25,6 +25,8 @@ MOST_THREADS = 8
 """The most threads of a worker that hash and compress, or decode. More would wait for its GIL."""
 PROCESS_BYTES = 96 << 20
 """The memory of a worker without its buffers: Python, numpy and an S3 client."""
+LEAST_SHARE = 256 << 20
+"""The least memory for which a worker is started."""
 STATUS_SECONDS = 0.1
 """How often a worker reports its progress, and its parent checks whether it is still needed."""
 _DEFAULT_SIZE = 2 << 30

@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
+from cw_snapshot.snapshot.memory.shadows.keeper import ShadowKeeper
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
@@ -85,9 +86,11 @@ def start_writer(engine: Engine, group: Path, spare_mib: int) -> int:
     return limit
 
 
-def take_job(engine: Engine, seconds: float = 60, **options: bool) -> TakeReport:
+def take_job(engine: Engine, seconds: float = 60, workers_from: int = 0, **options: bool) -> TakeReport:
     pause = timedelta(seconds=seconds)
-    settings = Settings(engine.state, str(engine.repository), max_pause=pause, threads=1)
+    settings = Settings(
+        engine.state, str(engine.repository), max_pause=pause, threads=1, page_worker_size=workers_from
+    )
     request = TakeRequest("job", **options)
     return take(
         request, LocalExecutor(engine.store, settings), Repository.open(engine.repository), NoProgress()
@@ -99,6 +102,21 @@ def held_at_go(monkeypatch: pytest.MonkeyPatch) -> list[int | None]:
     held, go = [], TreeTake.go
     monkeypatch.setattr(TreeTake, "go", lambda node: (held.append(node.held_bytes()), go(node)))
     return held
+
+
+def test_a_shadow_frees_what_a_page_worker_has_read(
+    engine: Engine, group: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_writer(engine, group, 130)
+    freed, free = [], ShadowKeeper.free
+    monkeypatch.setattr(ShadowKeeper, "free", lambda *a: (freed.append(a[3] - a[2]), free(*a)))
+    read_here, read = [], ProcessMemory.read_into
+    monkeypatch.setattr(ProcessMemory, "read_into", lambda *a: (read_here.append(len(a[2])), read(*a)))
+    take_job(engine, workers_from=100 * MIB)
+    assert sum(freed) > 150 * MIB > sum(read_here) and oom_kills(group) == 0
+    engine.stop("job")
+    engine.restore("latest:job")
+    assert engine.wait_lines("job", 2)[-1].isdigit()
 
 
 def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
