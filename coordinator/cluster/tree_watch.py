@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 import grpc
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
@@ -78,15 +78,22 @@ class TreeWatch:
 
     async def _follow(self, client: AgentClient, tree: int, state: wire.JobFacts) -> None:
         query = wire.JobQuery(job=self._job.id, tree=tree)
-        call = service.watch(client.channel)(query, metadata=client.metadata)
         patience = (service.WATCH_REPEAT + deadlines.SILENCE).total_seconds()
-        try:
-            while await asyncio.wait_for(call.read(), patience) == state:
-                self._unconfirmed.discard(tree)
-        except (grpc.RpcError, TimeoutError):
-            if tree in self._unconfirmed:
-                await self._give_up()
-                return
+        while True:
+            call = service.watch(client.channel)(query, metadata=client.metadata)
+            try:
+                while await asyncio.wait_for(call.read(), patience) == state:
+                    self._unconfirmed.discard(tree)
+                break
+            except (grpc.RpcError, TimeoutError) as error:
+                if tree not in self._unconfirmed:
+                    break
+                if isinstance(error, grpc.RpcError) and not isinstance(
+                    client.error_of(error), NodeUnreachableError
+                ):
+                    await self._give_up()
+                    return
+            await asyncio.sleep(deadlines.NETWORK.total_seconds())  # the caller polls meanwhile
         if not self.changed:
             self.changed = True
             self._on_change()

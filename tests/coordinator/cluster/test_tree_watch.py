@@ -31,7 +31,7 @@ JOB = ClusterJob("job", 0, ["n1", "n1"], [], "")
 
 
 class Node(Agent):
-    state, old = wire.JobFacts(state=wire.JobFacts.RUNNING), False
+    state, old, hiccups = wire.JobFacts(state=wire.JobFacts.RUNNING), False, 0
 
     def start_services(self, address: str) -> None:
         pass
@@ -42,6 +42,9 @@ class Node(Agent):
     def watch(self, request: wire.JobQuery, context: grpc.ServicerContext) -> Iterator[wire.JobFacts]:
         if self.old:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+        if self.hiccups > 0:
+            self.hiccups -= 1
+            context.abort(grpc.StatusCode.UNAVAILABLE, "")
         return super().watch(request, context)
 
 
@@ -133,7 +136,8 @@ def test_a_healthy_job_costs_no_call_and_its_end_is_reported(scene: Scene) -> No
     assert scene.checker.liveness(JOB) == Liveness(ended=True, failed=True)
 
 
-def test_a_node_that_falls_silent(scene: Scene) -> None:
+def test_a_node_that_answers_late_and_then_falls_silent(scene: Scene) -> None:
+    scene.node.hiccups = 1
     scene.watch_until(lambda: scene.checker.is_watched(JOB))
     scene.silent.set()
     assert scene.changed.wait(PATIENCE)
