@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 
 import pytest
 from storage_doubles import (
@@ -83,6 +84,24 @@ def test_each_group_keeps_its_own_copy(repository: Repository, backend: MemoryBa
     assert found.ok
     assert found.chunks_read == len(repository.load_index()), "what a group shares is read once"
     assert measure_repository(repository, threads=2).garbage_bytes == 0
+
+
+def test_no_more_than_one_tree_is_searched_at_a_time(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = take_groups(repository, *([random_pages(100, seed)] for seed in range(6)))
+    total, sizes, build = len(repository.load_index()), [], ChunkIndex.__init__
+
+    def counted(index: ChunkIndex, *arguments: Any, **options: Any) -> None:
+        build(index, *arguments, **options)
+        sizes.append(len(index))
+
+    monkeypatch.setattr(ChunkIndex, "__init__", counted)
+    run_prune(repository)
+    measure_repository(repository, threads=2)
+    assert verify_snapshot(repository, made.ref, threads=2).ok
+    assert verify_repository(repository, threads=2, share=0).chunks == total
+    assert 0 < max(sizes) < total / 2
 
 
 def test_a_sparse_pack_is_not_moved_but_goes_with_its_snapshots(
