@@ -7,11 +7,12 @@ report the same stored tree. Each node has 8 NICs with two addresses, and a rest
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -80,30 +81,29 @@ class _SinglePages:
         pass
 
 
-def _results(repository: Repository, chunks: int) -> dict[str, dict[str, Any]]:
-    """Store a tree, and return what an agent reports in each phase of its take."""
+def store_tree(folder: Path, chunks: int) -> SimulatedAgents:
+    """Make a repository in `folder` with one tree, and return agents that report it as theirs."""
+    repository = Repository.init(DirectoryBackend(folder, create=True))
     with TreeWriter(repository, ClaimedChunks(), threads=1, memory=128 << 20) as writer:
         writer.add_stream("pages/1", _SinglePages(chunks), "1")
         ref = asdict(writer.finish(_METADATA))
     pages = {"manifest": ref.pop("digest"), **ref, "stats": asdict(writer.stats), "packs_exist": True}
-    return {
+    results: dict[str, dict[str, Any]] = {
         Phase.OPEN: {"findings": [], "processes": 1, "record": {"id": JOB, "command": ["train"]}},
         Phase.GO: {"times": {"went": 0.1}},
         Phase.PAGES: {**pages, "sample": os.urandom(64).hex()},
     }
+    return SimulatedAgents(results, chunks)
 
 
-def operations(nodes: int, chunks: int, *, reports: int = 0, old_agents: bool = False) -> dict[str, Cost]:
-    """Take, list and restore a job of so many nodes, with so many chunks each. Return the costs by command.
-
-    :param reports: how often each node reports its progress: the seconds that storing or restoring lasts.
-    :param old_agents: they send their claims to the coordinator.
+def operations(nodes: int, stored: Path, behaviour: SimulatedAgents) -> dict[str, Cost]:
+    """Take, list and restore a job of so many nodes, in a copy of the repository that `store_tree` has made.
+    Return the costs by command.
     """
     raise_descriptor_limit()
     with tempfile.TemporaryDirectory(prefix="cw-bench-") as made:
         folder = Path(made)
-        repository = Repository.init(DirectoryBackend(folder / "repository", create=True))
-        behaviour = SimulatedAgents(_results(repository, chunks), chunks, reports, old_agents)
+        repository = Repository.open(DirectoryBackend(shutil.copytree(stored, folder / "repository")))
         settings, store = Settings(folder / "state", str(folder / "repository")), JobRecords(folder / "state")
         with agents(nodes, behaviour) as (cluster, traffic):
             names, costs = list(cluster.nodes), {}
@@ -140,12 +140,31 @@ def _first_tree(chunks: int, others: ProcessPoolExecutor) -> Cost:
     return cost
 
 
+def _cheapest(rounds: Sequence[dict[str, Cost]]) -> dict[str, Cost]:
+    """Return each command's least time and memory; other work on the machine only adds to them."""
+    found = {}
+    for command in rounds[0]:
+        costs = [one[command] for one in rounds]
+        fastest = min(costs, key=lambda cost: cost.cpu)
+        found[command] = replace(fastest, memory=min(cost.memory for cost in costs))
+    return found
+
+
 def measure(quick: bool) -> list[Cost | Row]:
-    nodes, claims, reports = (8, 20_000, 20) if quick else (128, 200_000, 60)
-    operations(2, 1)  # for the imports
-    base, wide = operations(nodes, CHUNKS), operations(10 * nodes, CHUNKS)
-    large, slow = operations(nodes, 10 * CHUNKS), operations(nodes, CHUNKS, reports=reports)
-    found: list[Cost | Row] = [*base.values(), *wide.values()]
+    nodes, claims, rounds, reports = (4, 10_000, 1, 200) if quick else (32, 100_000, 3, 100)
+    with (
+        tempfile.TemporaryDirectory(prefix="cw-bench-") as made,
+        ProcessPoolExecutor(1, get_context("spawn")) as other,  # so that ours does not reuse its memory
+    ):
+        folders = Path(made, "small"), Path(made, "large")
+        trees = list(zip(folders, other.map(store_tree, folders, (CHUNKS, 10 * CHUNKS)), strict=True))
+        # First, since little of its time goes into imports.
+        slow = operations(nodes, folders[0], replace(trees[0][1], reports=reports))
+        pairs = [[operations(nodes, *tree) for tree in trees] for _ in range(rounds)]
+        wide = operations(10 * nodes, *trees[0])
+        firsts = [_first_tree(count, other) for count in (claims, 10 * claims)]
+    base, large = map(_cheapest, zip(*pairs, strict=True))
+    found: list[Cost | Row] = [*base.values(), *wide.values(), *firsts]
     for name, costs, most in (("bytes", large, 1.1), ("nodes", wide, 1.3)):
         for command in ("take", "restore"):
             small, big = base[command], costs[command]
@@ -155,6 +174,4 @@ def measure(quick: bool) -> list[Cost | Row]:
             found.append(growth(row.format("cpu"), *cpu, unit="ms/node", most=most))
             found.append(growth(row.format("memory"), *memory, unit="KiB/node", most=most))
     each_report = (slow["take"].cpu - base["take"].cpu) / (nodes * reports)
-    found.append(Row("coordinator_progress", 1e6 * each_report, "µs/node/s"))
-    with ProcessPoolExecutor(1, get_context("spawn")) as others:
-        return [*found, *(_first_tree(count, others) for count in (claims, 10 * claims))]
+    return [*found, Row("coordinator_progress", 1e6 * each_report, "µs/node/s")]

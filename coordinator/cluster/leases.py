@@ -270,9 +270,12 @@ def _ended_guards(
     asked = quorum.cluster.only(holders[guard].node for guard in live.keys() - gone)
     with asked.connect(list(asked.nodes)) as clients:
         answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
-    for node, facts in answers.items():
-        if not (isinstance(facts, CwError) or facts.running_trees or set(facts.restores) - {restore}):
-            gone |= {guard for guard, held in holders.items() if held.node == node}
+    vacant = {
+        node
+        for node, facts in answers.items()
+        if not (isinstance(facts, CwError) or facts.running_trees or set(facts.restores) - {restore})
+    }
+    gone |= {guard for guard, held in holders.items() if held.node in vacant}
     if others := live.keys() - gone:
         evidence = [f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left" for g in others]
         raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))

@@ -2,42 +2,48 @@
 
 from __future__ import annotations
 
+import ctypes
 import threading
-from collections import defaultdict
 from collections.abc import Sequence
 
+import numpy as np
+
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES
+from cw_snapshot.storage.format.native import LIBRARY, address
 from cw_snapshot.storage.interfaces import Claim
 
-_PREFIX = 2
-"""The bytes of an id that select its array. With 65,536 arrays, each has 600 of 40 million ids."""
-_REST = ID_BYTES - _PREFIX
+_add_ids = LIBRARY.cw_add_ids
+_add_ids.restype = _SIZE = ctypes.c_size_t
+_add_ids.argtypes = (ctypes.c_void_p, _SIZE, ctypes.c_void_p, _SIZE, _SIZE, ctypes.c_void_p)
 
 
 class ClaimedChunks:
     """A `ChunkBroker` that gives each chunk to the first caller that asks for it. Thread-safe.
 
-    The ids are kept whole, in byte arrays that are searched linearly. That needs a third of the memory of a
-    set, and never stops its callers to grow a table.
+    It is an array of the ids and a hash table of their positions (storage_c/id_set.c): 40 to 48 bytes for
+    each chunk, and no work under the GIL.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._arrays: dict[bytes, bytearray] = defaultdict(bytearray)
+        self._ids = bytearray()
+        self._slots = np.zeros(1, np.uint32)
 
     def add(self, ids: bytes) -> bytes:
         """Record concatenated ids. Return one byte for each: 1 if it is new, and 0 if it was there before."""
-        new, arrays = bytearray(), self._arrays
+        new = bytearray(len(ids) // ID_BYTES)
         with self._lock:
-            for at in range(_PREFIX, len(ids), ID_BYTES):
-                array, rest = arrays[ids[at - _PREFIX : at]], ids[at : at + _REST]
-                found = array.find(rest)
-                while found > 0 and found % _REST:  # it spans two ids
-                    found = array.find(rest, found + 1)
-                if found < 0:
-                    array += rest
-                new.append(found < 0)
+            count = len(self._ids) // ID_BYTES
+            if (wanted := 2 * (count + len(new))) > len(self._slots):
+                self._slots = np.zeros(1 << (wanted - 1).bit_length(), np.uint32)
+                self._add(0, count, None)
+            self._ids += ids
+            del self._ids[self._add(count, len(new), address(new)) * ID_BYTES :]
         return bytes(new)
+
+    def _add(self, count: int, added: int, is_new: int | None) -> int:
+        slots = self._slots
+        return int(_add_ids(address(slots.data), len(slots), address(self._ids), count, added, is_new))
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
         return to_claims(self.add(b"".join(ids)))

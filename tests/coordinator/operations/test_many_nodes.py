@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from benchmarks.scale.coordinator import operations
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.scale.coordinator import operations, store_tree
 from benchmarks.scale.costs import Cost
 
 
@@ -12,8 +15,9 @@ def traffic(cost: Cost) -> tuple[float, float]:
     return cost.requests / cost.count, cost.transferred / cost.count
 
 
-def test_messages_depend_neither_on_the_bytes_nor_on_the_nodes() -> None:
-    small, large = operations(8, 640), operations(40, 6400)
+def test_messages_depend_neither_on_the_bytes_nor_on_the_nodes(tmp_path: Path) -> None:
+    small = operations(8, tmp_path / "small", store_tree(tmp_path / "small", 640))
+    large = operations(40, tmp_path / "large", store_tree(tmp_path / "large", 6400))
     for command in ("take", "ps", "restore"):
         assert traffic(large[command])[0] == traffic(small[command])[0]
     assert traffic(large["take"])[1] < 1.1 * traffic(small["take"])[1]
@@ -21,7 +25,7 @@ def test_messages_depend_neither_on_the_bytes_nor_on_the_nodes() -> None:
     assert traffic(large["restore"])[1] - traffic(small["restore"])[1] < (40 - 8) * 16 * 8
 
 
-def test_older_agents_still_get_their_claims_answered_and_all_addresses() -> None:
-    costs = operations(8, 6400, old_agents=True)
+def test_older_agents_still_get_their_claims_answered_and_all_addresses(tmp_path: Path) -> None:
+    costs = operations(8, tmp_path / "stored", replace(store_tree(tmp_path / "stored", 6400), old=True))
     assert traffic(costs["take"])[1] > 6400 * 33
     assert traffic(costs["restore"])[1] > 8 * 16 * 2 * 20

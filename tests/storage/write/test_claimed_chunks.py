@@ -10,7 +10,7 @@ from cw_snapshot.storage.write.claimed_chunks import ClaimedChunks
 SIMILAR_IDS = st.builds(
     lambda at, byte: (bytes(at) + byte).ljust(32, b"\0"), st.integers(0, 31), st.sampled_from([b"\0", b"\1"])
 )
-"""They share an array, and one's bytes occur where two others meet."""
+"""They differ in one bit, and repeat often."""
 
 
 @given(st.lists(st.lists(SIMILAR_IDS, max_size=20), max_size=5))
