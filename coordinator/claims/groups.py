@@ -14,9 +14,7 @@ GROUP_SIZE = 8
 """The most trees in a group. Its first tree keeps and answers the claims of all."""
 _SAMPLE_SIZE, _PREFIX = 16, 4
 _LEAST_OVERLAP = _SAMPLE_SIZE // 4
-"""Two trees count as replicas if their samples have this much in common. Unrelated ranks share a few chunks
-too, such as those of their libraries.
-"""
+"""Two trees count as replicas if their samples have this much in common."""
 
 
 class ChunkSample:
@@ -53,15 +51,15 @@ def _replica_sets(samples: Sequence[str]) -> list[list[int]]:
     """Return the sets of trees that have similar samples, in the order of their first trees.
 
     Comparing all pairs would be quadratic. Sorting by the values that other trees have too makes replicas
-    neighbours.
+    neighbours. Values that most trees have, such as those of libraries, tell no shards apart.
     """
     step = 2 * _PREFIX
     values = [{sample[at : at + step] for at in range(0, len(sample), step)} for sample in samples]
     holders = Counter(value for own in values for value in own)
-    shared = [sorted(value for value in own if holders[value] > 1) for own in values]
+    shared = [sorted(value for value in own if 1 < holders[value] <= len(values) / 2) for own in values]
     sets: list[list[int]] = []
     for tree in sorted(range(len(samples)), key=shared.__getitem__):
-        if sets and len(values[tree] & values[sets[-1][-1]]) >= _LEAST_OVERLAP:
+        if sets and len(set(shared[tree]).intersection(shared[sets[-1][-1]])) >= _LEAST_OVERLAP:
             sets[-1].append(tree)
         else:
             sets.append([tree])

@@ -11,7 +11,7 @@ from tests.lab.conftest import MakeLab
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 
-TREES, SHARDS, SHARD_BYTES = 9, 3, 16 << 20
+TREES, SHARDS, SHARD_BYTES = 9, 3, 64 << 20
 JOB = f"""
 import hashlib, mmap, os, time
 weights = mmap.mmap(-1, {SHARD_BYTES}, mmap.MAP_PRIVATE)

@@ -10,14 +10,14 @@ import pytest
 from cw_snapshot.coordinator.claims.groups import GROUP_SIZE, ChunkSample, choose_groups
 
 
-def samples(shard_of_tree: Sequence[int]) -> list[str]:
-    """Of each tree's chunks 85 % are its shard's, 5 % are in all trees, and 10 % in no other."""
+def samples(shard_of_tree: Sequence[int], common: int = 20) -> list[str]:
+    """Each tree has 340 chunks of its shard, `common` that all trees have, and 40 that no other has."""
     random = Random(3)  # noqa: S311
 
     def ids(count: int) -> list[bytes]:
         return [random.randbytes(32) for _ in range(count)]
 
-    everywhere, shards, found = ids(20), {shard: ids(340) for shard in shard_of_tree}, []
+    everywhere, shards, found = ids(common), {shard: ids(340) for shard in shard_of_tree}, []
     for shard in shard_of_tree:
         sample = ChunkSample()
         for batch in ids(40), everywhere, shards[shard][:99], shards[shard][99:]:
@@ -32,9 +32,10 @@ def test_without_replicas_trees_are_grouped_in_order(known: list[str]) -> None:
 
 
 @pytest.mark.parametrize("replicas", [2, 3, 8, 16])
-def test_replicas_that_are_far_apart_meet(replicas: int) -> None:
+@pytest.mark.parametrize("common", [20, 250])
+def test_replicas_that_are_far_apart_meet(replicas: int, common: int) -> None:
     shard_of_tree = [*range(12)] * replicas
-    groups = choose_groups(len(shard_of_tree), samples(shard_of_tree))
+    groups = choose_groups(len(shard_of_tree), samples(shard_of_tree, common))
     assert sorted(tree for group in groups for tree in group) == [*range(len(shard_of_tree))]
     assert max(map(len, groups)) <= GROUP_SIZE
     copies = sum(len({shard_of_tree[tree] for tree in group}) for group in groups)
