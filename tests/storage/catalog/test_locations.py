@@ -77,7 +77,7 @@ def test_a_pack_is_used_until_an_hour_before_a_prune_may_delete_it(
 ) -> None:
     commit = in_a_mostly_unused_pack(repository)
     backend.times = dict.fromkeys(backend.times, 0)
-    assert run_prune(repository, grace=timedelta(hours=2)).copied_bytes
+    assert run_prune(repository, grace=timedelta(hours=2), repack_located=True).copied_bytes
     seen, requests = watched(repository)
     assert holds(seen, commit, PART) and not reads_index(requests)
 
