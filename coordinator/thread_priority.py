@@ -17,12 +17,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-THREAD_NICE = 7
-"""The nice value of background threads. Readers and compressing threads together outnumber the CPUs, so it is
-higher than `SESSION_NICE`.
+NICE = 6
+"""The nice value of background threads, and of our session. Measured beside a busy job on two cores: at 5 the
+job keeps less than two thirds of its steps, and at 7 the take is nearly four times as slow as without it.
 """
-SESSION_NICE = 4
-"""The nice value that gives our session 29 % of the CPUs beside one busy session."""
 _WEIGHT_STEP = 1.25
 """Each nice level divides the scheduler's weight by this (kernel/sched/core.c, sched_prio_to_weight)."""
 _NICEST = 19
@@ -80,8 +78,8 @@ def background_session() -> Iterator[None]:
 
 
 def session_nice(sessions: int) -> int:
-    """Return the nice value at which this many sessions together weigh as much as one at `SESSION_NICE`."""
-    return min(SESSION_NICE + round(math.log(sessions, _WEIGHT_STEP)), _NICEST)
+    """Return the nice value at which this many sessions together weigh as much as one at `NICE`."""
+    return min(NICE + round(math.log(sessions, _WEIGHT_STEP)), _NICEST)
 
 
 def set_session_nice(nice: int) -> None:
@@ -96,4 +94,4 @@ def set_session_nice(nice: int) -> None:
 def _set_nice(thread: int) -> None:
     usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
     with suppress(OSError):  # it has exited, or may not lower its nice value
-        os.setpriority(os.PRIO_PROCESS, thread, usual if _job_waits else max(usual, THREAD_NICE))
+        os.setpriority(os.PRIO_PROCESS, thread, usual if _job_waits else max(usual, NICE))
