@@ -1,5 +1,5 @@
 """From the command to the job's first step, out of the repository, against plain criu out of a
-tmpfs; and the time for pages, against decoding and hashing them alone."""
+tmpfs; and the time for pages, against their limit: decoding them and filling as many new pages, alone."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.new_memory import fill, new_memory
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, against, at_most, options_of
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.interfaces import Piece
+from cw_snapshot.storage.read.bytes_streams import PlainSink
+from cw_snapshot.storage.read.read_plan import page_runs
 from cw_snapshot.storage.read.reader import TreeReader
 from tests.engine import Engine, eventually, losses
 
@@ -43,6 +45,7 @@ JOBS = (
 libraries and forked loader workers, which plain criu leaves shared."""
 
 PEER = "criu restore from images on tmpfs"
+LIMIT = "decoding and filling alone"
 PAGES_GOAL = 1.2
 REST_SECONDS = 0.8
 THREADS = min(8, len(os.sched_getaffinity(0)))
@@ -50,23 +53,22 @@ THREADS = min(8, len(os.sched_getaffinity(0)))
 Sample = dict[str, Any]
 
 
-class Nowhere:
-    """A sink that drops its pages."""
-
-    def write(self, pieces: Sequence[Piece]) -> None:
-        pass
-
-    def zero(self, start: int, nbytes: int) -> None:
-        pass
-
-
-def decoding(repository: Repository) -> float:
-    """Seconds to read, decompress and hash each chunk of the snapshot once."""
+def limit(repository: Repository) -> Sample:
+    """Seconds to read, decompress and hash each chunk of the job's memory once; and for the kernel to fill as
+    many new pages.
+    """
     (tree,) = repository.read_commit(repository.find("latest:ddp")).nodes
-    reader = TreeReader(repository, tree.ref, index=repository.load_index())
-    begin = time.monotonic()
-    reader.restore_pages(dict.fromkeys(reader.streams, Nowhere()), threads=THREADS)
-    return time.monotonic() - begin
+    reader = TreeReader(repository, tree.ref)
+    reader.check()
+    names = [name for name in reader.streams if name.startswith(("pages/", "family/"))]
+    size = sum(int(page_runs(reader.streams[name].extents)[0][:, 1].sum()) for name in names)
+    with new_memory(size) as (memory, start):
+        begin = time.monotonic()
+        reader.restore_pages(dict.fromkeys(names, PlainSink()), threads=THREADS)
+        decoded = time.monotonic()
+        fill(memory, start, size, THREADS)
+        end = time.monotonic()
+    return {"decoding": decoded - begin, "filling": end - decoded, "limit": end - begin}
 
 
 def first_step(out: Path, work: Callable[[], object]) -> float:
@@ -108,7 +110,7 @@ def measure(e: Engine, rounds: int, job: Job) -> list[Sample]:
     for sample in samples:
         sample["first_step"] = first_step(out, partial(ours, sample))
         e.stop("ddp")
-        sample["decoding"] = decoding(Repository.open(e.repository))
+        sample |= limit(Repository.open(e.repository))
         sample["peer"] = first_step(out, lambda: e.other_process([script], env=environment))
         e.end_others()
     return samples
@@ -118,12 +120,13 @@ def rows_of(job: Job, samples: list[Sample]) -> list[Row]:
     of = {key: [sample[key] for sample in samples] for key in samples[0]}
     end = "" if job is JOBS[0] else f"_{job.name}"
     phases = ", ".join(f"{name} {median(p[name] for p in of['phases']):.2f}" for name in of["phases"][0])
-    both = round(PAGES_GOAL * median(of["decoding"]) + REST_SECONDS, 2)
+    both = round(PAGES_GOAL * median(of["limit"]) + REST_SECONDS, 2)
     return [
         against(
             f"restore_to_first_step{end}", of["first_step"], of["peer"], unit="s", peer=PEER, most=job.goal
         ),
-        against(f"pages{end}", of["pages"], of["decoding"], unit="s", peer="decoding alone", most=PAGES_GOAL),
+        against(f"pages{end}", of["pages"], of["limit"], unit="s", peer=LIMIT, most=PAGES_GOAL),
+        against(f"limit_of_pages{end}", of["limit"], of["peer"], unit="s", peer=PEER),
         at_most(f"all_but_pages{end}", median(of["rest"]), unit="s", most=REST_SECONDS),
         at_most(f"command{end}", median(of["command"]), unit="s", most=both, notes=phases),
     ]

@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -25,7 +25,7 @@ from benchmarks.null_store import NullStore
 from benchmarks.report import Report, Row, against, need_peers, options_of
 from cw_snapshot.storage.backends.layout import pack_name
 from cw_snapshot.storage.format.compression import Compression
-from cw_snapshot.storage.interfaces import Piece
+from cw_snapshot.storage.read.bytes_streams import BytesSink
 from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
 from tests.s3.servers import KEYS, running, seaweedfs
@@ -167,20 +167,6 @@ def memcpy_rate() -> float:
     return source.nbytes / 1e9 / min(spent(lambda: np.copyto(target, source)).wall for _ in range(5))
 
 
-class Memory:
-    """Where pages go in a restore (a PageSink)."""
-
-    def __init__(self, size: int) -> None:
-        self._bytes = np.zeros(size, np.uint8).data
-
-    def write(self, pieces: Sequence[Piece]) -> None:
-        for start, data in pieces:
-            self._bytes[start : start + len(data)] = data
-
-    def zero(self, start: int, nbytes: int) -> None:
-        pass
-
-
 def against_server(report: Report, images: Images, scratch: Path, rounds: int) -> None:
     """Memory that a restore brings back from a real S3 server, and what the same client reads from it
     when it does nothing else."""
@@ -209,7 +195,7 @@ def against_server(report: Report, images: Images, scratch: Path, rounds: int) -
 
         reader = TreeReader(repository, tool.snapshots[0], index=repository.load_index())
         size = reader.streams["pages"].size or 0
-        sink = Memory(size + 4096)
+        sink = BytesSink(size + 4096)
         mine, theirs = [], []
         for _ in range(rounds):
             mine.append(spent(lambda: reader.restore_pages({"pages": sink}, threads=THREADS)).wall)

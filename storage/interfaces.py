@@ -1,5 +1,5 @@
 """The interfaces that a caller of the storage package implements: `PageSource` supplies the pages to store,
-`PageSink` receives restored pages, and `ChunkBroker` decides which node stores each chunk.
+`PageSink` says where restored pages go, and `ChunkBroker` decides which node stores each chunk.
 
 Everything stored is a *stream*: one file or one process's memory, as a named sparse range of pages addressed
 by byte offset. For a process the addresses are its virtual addresses; for a file they are file offsets, with
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Protocol
 
-from cw_snapshot.storage.pages import Bytes
+from cw_snapshot._system.destinations import Destination, RunArray
 
 
 class PageSource(Protocol):
@@ -55,29 +55,23 @@ class PageSource(Protocol):
         ...
 
 
-Piece = tuple[int, Bytes]
-"""An address, and the whole pages to write at that address."""
-
-
 class PageSink(Protocol):
-    """Receives the restored pages of one file or one process's memory, and writes them, for example into the
-    new process.
+    """Says where the restored pages of one file or one process's memory go, for example into the new process.
+    The reader then writes them there, in any order, from several threads and without calling the sink again.
 
-    Both methods are thread-safe and are called out of order, each page at most once. If one
-    raises, the restore stops and its caller gets that error.
+    Each method is called once, before the first page is written. What it raises ends the restore.
     """
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        """Write `pieces`, each an address and the whole pages that belong there. They ascend and do not
-        overlap, and there is at least one.
+    def destinations(self, data: RunArray) -> Sequence[Destination]:
+        """Return where to write the pages `data`, which are all that are not zeros.
 
-        They must not be kept after returning. The last page of a file is padded with zeros: a sink for a file
-        truncates it to the size that the manifest records.
+        The last page of a file is padded with zeros, so a file's spans end at the size that the manifest
+        records.
         """
         ...
 
-    def zero(self, start: int, nbytes: int) -> None:
-        """Make `nbytes` bytes (whole pages) at `start` read as zeros."""
+    def zero(self, runs: RunArray) -> None:
+        """Make these pages read as zeros."""
         ...
 
 

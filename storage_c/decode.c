@@ -1,9 +1,14 @@
-/* Decodes frames into chunks. docs/internals/repository.md describes the format.
+/* Turns the frames of one read of a pack into chunks: decrypts, decompresses and verifies each, and delivers it.
+ * docs/internals/repository.md describes the format.
  *
- * In C because a restore does it for each chunk: into reused memory, and without the GIL. */
+ * In C because a restore does it for each chunk: in reused memory that stays in the CPU's cache, and without the GIL. */
 #include <string.h>
 #include <zstd.h>
 
+#include "chunk_id.h"
+#include "cipher.h"
+#include "deliver.h"
+#include "export.h"
 #include "planes.h"
 
 enum codec { RAW, ZSTD, PLANES_2, PLANES_4 };
@@ -75,21 +80,75 @@ static const char *decode(ZSTD_DCtx *context, enum codec codec, const uint8_t *f
 	return "its codec is not known to this version";
 }
 
-/* Write `count` chunks to `chunks`, back to back, whole words each.
- *
- * Frame i has stored[i] bytes at frames + at[i], and sizes[i] when it is decompressed; `room` has as many bytes as
- * the longest chunk. faults[i] is what is wrong with it, or NULL. Returns how many have a fault. */
-__attribute__((visibility("default"))) size_t cw_decode(ZSTD_DCtx *context, size_t count, const uint8_t *frames,
-							const uint32_t *at, const uint32_t *stored,
-							const uint8_t *codecs, const uint32_t *sizes, uint8_t *chunks,
-							uint8_t *room, const char **faults)
-{
-	size_t faulty = 0;
+/* Consecutive frames of one pack. storage/read/decoder.py fills this. */
+struct cw_frames {
+	const uint8_t *data; /* `size` bytes of the pack, from the offset `begin` */
+	size_t size, begin;
+	size_t count, row; /* the first frame's chunk has this row in the delivery's plan */
+	const uint32_t *offsets, *stored, *raw;
+	const uint8_t *codecs, *ids;
+	const uint8_t *key;    /* of the ids */
+	const uint8_t *secret; /* of the pack, or NULL */
+	uint8_t *room;	       /* three parts of `longest` bytes, which no frame and no chunk exceeds */
+	size_t longest;
+};
 
-	for (size_t i = 0; i < count; i++) {
-		faults[i] = decode(context, codecs[i], frames + at[i], stored[i], chunks, sizes[i], room);
-		faulty += faults[i] != NULL;
-		chunks += sizes[i];
+/* Returns what is wrong with frame i, or NULL. Then *chunk has its verified bytes: at `into`, unless that is NULL. */
+static const char *read_frame(ZSTD_DCtx *context, struct cw_cipher *cipher, const struct cw_frames *frames, size_t i,
+			      uint8_t *into, const uint8_t **chunk)
+{
+	size_t at = frames->offsets[i] - frames->begin, stored = frames->stored[i], size = frames->raw[i];
+	uint8_t *planes = frames->room + frames->longest, *plain = planes + frames->longest, id[CW_ID_SIZE];
+	const uint8_t *frame;
+
+	if (at > frames->size || stored > frames->size - at)
+		return "it lies outside of the bytes that were read";
+	frame = frames->data + at;
+	if (cipher) {
+		if (!cw_open(cipher, frames->offsets[i], frame, stored, plain))
+			return "it was changed, or belongs to another object or repository: the key does not open it";
+		frame = plain;
+		stored -= CW_TAG_SIZE;
 	}
+	if (!into && frames->codecs[i] == RAW && stored == size) {
+		*chunk = frame;
+	} else {
+		uint8_t *target = into ? into : frames->room;
+		const char *fault = decode(context, frames->codecs[i], frame, stored, target, size, planes);
+
+		if (fault)
+			return fault;
+		*chunk = target;
+	}
+	cw_chunk_id(frames->key, *chunk, size, id);
+	return memcmp(id, frames->ids + i * CW_ID_SIZE, CW_ID_SIZE) ? "its hash does not match its id" : NULL;
+}
+
+/* Decode and verify the frames. With `into`, their chunks are left there, back to back, whole words each. With
+ * `delivery`, those that are intact are delivered, and a write that fails ends the work.
+ *
+ * faults[i] is what is wrong with frame i, or NULL. Returns how many have a fault, or -1 if memory has run out. */
+CW_EXPORT long cw_decode(ZSTD_DCtx *context, const struct cw_frames *frames, uint8_t *into, struct cw_delivery *delivery,
+			 const char **faults)
+{
+	struct cw_cipher *cipher = frames->secret ? cw_cipher_new(frames->secret) : NULL;
+	long faulty = 0;
+
+	if (frames->secret && !cipher)
+		return -1;
+	for (size_t i = 0; i < frames->count; i++) {
+		const uint8_t *chunk = NULL;
+
+		faults[i] = read_frame(context, cipher, frames, i, into, &chunk);
+		if (faults[i])
+			faulty++;
+		else if (delivery && !cw_deliver_chunk(delivery, frames->row + i, chunk, frames->raw[i]))
+			break;
+		if (into)
+			into += frames->raw[i];
+	}
+	if (delivery)
+		cw_end_delivery(delivery);
+	cw_cipher_free(cipher);
 	return faulty;
 }

@@ -43,7 +43,7 @@ class Copy:
 
     def put_images(self, node: TreeRestore) -> None:
         for name, sink in node.image_sinks({name: len(data) for name, data in self.files.items()}).items():
-            sink.write([(0, self.files[name])])
+            os.write(sink.fd, self.files[name])
 
 
 def copy_of(root: int) -> Copy:

@@ -11,7 +11,15 @@ from benchmarks.report import Report, Row, options_of
 from benchmarks.scale.costs import Cost, measure_part
 from cw_snapshot.cli.base.tables import print_table
 
-PARTS: tuple[str, ...] = ("caches", "coordinator", "busy_job", "large_ranks", "locations", "take_pages")
+PARTS: tuple[str, ...] = (
+    "restore",
+    "caches",
+    "coordinator",
+    "busy_job",
+    "large_ranks",
+    "locations",
+    "take_pages",
+)
 """The modules of this folder that have a function `measure(quick)`, which returns costs and rows."""
 
 

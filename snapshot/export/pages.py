@@ -8,18 +8,16 @@ order of that list (criu/pagemap.c).
 from __future__ import annotations
 
 import os
-from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.images import Vma
-from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
-from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.family_images import PE_PRESENT, pagemap_entry, run_of
 from cw_snapshot.snapshot.memory.ranges import Ranges
 
@@ -32,20 +30,15 @@ class PagesImage:
     """
 
     def __init__(self, path: Path, runs: Runs, offsets: Sequence[int]) -> None:
-        self._starts = [start for start, _ in runs]
-        self._offsets = offsets
+        self._spans = spans_of([start for start, _ in runs], [size for _, size in runs], offsets)
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        write_pieces(self._fd, [(self._offset(start), data) for start, data in pieces])
+    def destinations(self, data: RunArray) -> list[Destination]:
+        return [Destination(self._spans, fd=self._fd)]
 
-    def _offset(self, address: int) -> int:
-        run = bisect_right(self._starts, address) - 1
-        return self._offsets[run] + address - self._starts[run]
-
-    def zero(self, start: int, nbytes: int) -> None:
-        """Accept a range of all-zero pages, and write nothing. criu's pages file starts out zeroed, and has
-        no place at all for zero pages of anonymous memory.
+    def zero(self, runs: RunArray) -> None:
+        """Do nothing: criu's pages file starts out zeroed, and has no place at all for zero pages of
+        anonymous memory.
         """
 
     def close(self) -> None:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.snapshot.kernel.vm_io import MOST_PARTS, Buffer, Piece
 
 
@@ -17,24 +18,19 @@ class FileSink:
     """
 
     def __init__(self, target: Path | int, size: int) -> None:
-        self._size = size
         new = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        self._fd = os.dup(target) if isinstance(target, int) else os.open(target, new, 0o600)
-        os.ftruncate(self._fd, size)
+        self.fd = os.dup(target) if isinstance(target, int) else os.open(target, new, 0o600)
+        os.ftruncate(self.fd, size)
+        self.whole = Destination(spans_of(0, size, 0), fd=self.fd)
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        start, data = pieces[-1]
-        if start + len(data) > self._size:  # the last page of a file is padded with zeros
-            pieces = [*pieces[:-1], (start, memoryview(data)[: self._size - start])]
-        write_pieces(self._fd, pieces)
+    def destinations(self, data: RunArray) -> list[Destination]:
+        return [self.whole]
 
-    def zero(self, start: int, nbytes: int) -> None:
-        """Accept a range of the file that the snapshot says is all zeros. Nothing need be done, because a new
-        file reads as zeros wherever nothing was written.
-        """
+    def zero(self, runs: RunArray) -> None:
+        """Do nothing: a new file reads as zeros wherever nothing was written."""
 
     def close(self) -> None:
-        os.close(self._fd)
+        os.close(self.fd)
 
 
 def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:

@@ -62,6 +62,11 @@ class ProcessMemory:
         flags = os.O_WRONLY if writable else os.O_RDONLY
         self._fd = os.open(f"/proc/{pid}/mem", flags | os.O_CLOEXEC)
 
+    @property
+    def fd(self) -> int:
+        """The descriptor of /proc/PID/mem."""
+        return self._fd
+
     def close(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)

@@ -7,10 +7,12 @@ import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.images import Vma
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs, join, runs_of
@@ -19,6 +21,8 @@ from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError, PageFil
 from cw_snapshot.snapshot.memory.ranges import Ranges
 
 _ZERO_BYTES = 1 << 20
+_ADDRESS_LIMIT = 1 << 62
+"""Far above every address that a process can have."""
 
 
 class PageWriteFailedError(CwError):
@@ -29,6 +33,11 @@ class PageWriteFailedError(CwError):
 
     code = "pour-failed"
     exit_code = ExitCode.ABORTED
+
+
+def _write_failure(pid: int, address: int, error: OSError) -> PageWriteFailedError:
+    why = "no such mapping" if error.errno == errno.EIO else error.strerror
+    return PageWriteFailedError(pid=pid, address=address, why=why)
 
 
 def _read(memory: ProcessMemory, start: int, buffer: memoryview) -> None:
@@ -189,7 +198,6 @@ class ProcessSink:
     def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[PreservedRange] = ()) -> None:
         self._memory = ProcessMemory(pid, writable=True)
         self.mappings = list(mappings)
-        self._starts = [v.start for v in self.mappings]
         self._kept = sorted(kept, key=lambda k: k.start)
         self._kept_ends = [k.start + k.size for k in self._kept]
 
@@ -202,8 +210,7 @@ class ProcessSink:
         try:
             self._memory.write(pieces)
         except UnwritableError as failed:
-            why = "no such mapping" if failed.error.errno == errno.EIO else failed.error.strerror
-            raise PageWriteFailedError(pid=self._memory.pid, address=failed.address, why=why) from failed
+            raise _write_failure(self._memory.pid, failed.address, failed.error) from failed
 
     def _without_preserved(self, start: int, data: Buffer) -> Iterator[Piece]:
         """Yield (address, bytes) for the parts of `data`, which belongs at `start`, that lie outside the
@@ -220,22 +227,25 @@ class ProcessSink:
         if at < end:
             yield at, memoryview(data)[at - start :]
 
-    def zero(self, start: int, nbytes: int) -> None:
-        """Make an address range of the restored process read as zeros.
+    def destinations(self, data: RunArray) -> list[Destination]:
+        """Return the process's whole address space as a destination, but for the preserved ranges."""
+        pid = self._memory.pid
+        if len(data) and data[-1, 0] >= _ADDRESS_LIMIT // 2:  # the limit could cut it short unnoticed
+            raise _write_failure(pid, int(data[-1, 0]), OSError(errno.EIO, ""))
+        free = Ranges.of([(0, _ADDRESS_LIMIT)]) - Ranges.of([(kept.start, kept.size) for kept in self._kept])
+        spans = spans_of(free.starts, free.ends - free.starts, free.starts)
+        return [Destination(spans, pid, self._memory.fd, failure=partial(_write_failure, pid))]
+
+    def zero(self, runs: RunArray) -> None:
+        """Make these pages of the restored process read as zeros.
 
         Nothing is written to an anonymous mapping, which is new and so zero already. A private file mapping
         would show its file's bytes, so there zeros are written.
         """
-        end = start + nbytes
-        index = max(bisect_right(self._starts, start) - 1, 0)
-        while start < end and index < len(self.mappings):
-            vma = self.mappings[index]
-            stop = min(end, vma.end)
-            if start < stop:
-                if not vma.anonymous:
-                    self._write_zeros(start, stop)
-                start = stop
-            index += 1
+        starts, sizes = runs.astype(np.int64).T
+        of_files = Ranges.of([(v.start, v.end - v.start) for v in self.mappings if not v.anonymous])
+        for start, end in Ranges.between(starts, starts + sizes) & of_files:
+            self._write_zeros(start, end)
 
     def _write_zeros(self, start: int, end: int) -> None:
         zeros = memoryview(bytes(min(end - start, _ZERO_BYTES)))

@@ -241,7 +241,7 @@ class TreeRestore:
         Call it after :meth:`prepare`. `streams` maps the name under which the snapshot stores each group's
         pages to their size.
         """
-        made = {n: StagedFamily(self.images, n, file.write) for n, file in self.image_sinks(streams).items()}
+        made = {n: StagedFamily(self.images, n, file.whole) for n, file in self.image_sinks(streams).items()}
         if self._target.stages and not mappings.why_unavailable(self._criu):
             self._staging = PageStaging(
                 [w for family in made.values() for w in family.staging_mappings], self._criu

@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import injected_calls, procfs
@@ -22,6 +23,7 @@ from cw_snapshot.snapshot.kernel.architecture import call_number, sve_bits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.memory.ranges import Ranges
 from cw_snapshot.snapshot.tuning import allocations, fitting, numa_policies, tcp_options
 from cw_snapshot.snapshot.tuning.capture import IOPRIO_OF_THREAD
 from cw_snapshot.snapshot.tuning.records import NumaPolicy, ProcessTuning, ThreadTuning, Tuning
@@ -80,6 +82,27 @@ class RestoredTuning:
             with numa_policies.thread_policy(_without_oom(policy)) if policy else nullcontext():
                 write(pid, some)
 
+    def place(self, pid: int, memory: Destination) -> list[Destination]:
+        """Divide a process's memory, as a destination for its own addresses, into one destination for each
+        NUMA policy that :meth:`write` would adopt there.
+        """
+        if (process := self._processes.get(pid)) is None:
+            return [memory]
+        left = Ranges.of(memory.spans[:, :2].tolist())
+        bound = defaultdict[NumaPolicy, list[tuple[int, int]]](list)
+        for one in process.ranges:
+            bound[one.policy].append((one.start, one.end - one.start))
+        parts: list[tuple[NumaPolicy | None, Ranges]] = []
+        for own, runs in bound.items():
+            parts.append((own, left & Ranges.of(runs)))
+            left -= parts[-1][1]
+        placed = []
+        for policy, part in [*parts, (self._default_policy(process), left)]:
+            words = (_without_oom(policy).mode, *numa_policies.mask(policy)) if policy else ()
+            spans = spans_of(part.starts, part.ends - part.starts, part.starts)
+            placed.append(replace(memory, spans=spans, policy=words))
+        return placed
+
     def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
         """Return the NUMA policy for those pages of a process that have none from mbind(2): its main
         thread's, or else a preference for the node to which that thread is pinned.
@@ -122,14 +145,13 @@ class NumaPlacingSink:
     """
 
     def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
-        self._write = partial(tuning.write, pid, lambda _, pieces: sink.write(pieces))
-        self._sink = sink
+        self._tuning, self._pid, self._sink = tuning, pid, sink
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        self._write(pieces)
+    def destinations(self, data: RunArray) -> list[Destination]:
+        return [part for one in self._sink.destinations(data) for part in self._tuning.place(self._pid, one)]
 
-    def zero(self, start: int, nbytes: int) -> None:
-        self._sink.zero(start, nbytes)
+    def zero(self, runs: RunArray) -> None:
+        self._sink.zero(runs)
 
 
 def _split_by_range(

@@ -110,6 +110,17 @@ class Backend(ABC):
             answer is never given.
         """
 
+    def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
+        """Return what `get_range` does for as many bytes as `buffer` has. A backend that can reads them into
+        `buffer`, which saves the kernel from providing new pages for each read.
+        """
+        return self.get_range(name, offset, len(buffer))
+
+    @property
+    def read_size(self) -> int:
+        """The most bytes of a pack that a restore asks for in one request."""
+        return 8 << 20
+
     @abstractmethod
     def list(self, prefix: str) -> Iterator[StoredObject]:
         """List all objects whose names begin with `prefix`, which is empty or ends with `/`.

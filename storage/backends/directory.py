@@ -103,13 +103,19 @@ class DirectoryBackend(Backend):
         return True
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        return self._get(name, offset, length, None)
+
+    def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
+        return self._get(name, offset, len(buffer), buffer)
+
+    def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
         with self._translating_errors(name), self._opened(name) as descriptor:
             size = os.fstat(descriptor).st_size
             end = size if length is None else offset + length
             if not 0 <= offset <= end <= size:
                 raise ObjectTooShortError(name=name, store=self.location, end=max(offset, end))
             try:
-                return _read(descriptor, offset, end - offset)
+                return _read(descriptor, offset, page_buffer(end - offset).data if buffer is None else buffer)
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
@@ -307,11 +313,10 @@ class DirectoryBackend(Backend):
             ) from error
 
 
-def _read(descriptor: int, offset: int, length: int) -> Bytes:
-    """Read exactly `length` bytes at `offset`, in one system call if the kernel allows."""
-    data = page_buffer(length).data
+def _read(descriptor: int, offset: int, data: memoryview) -> Bytes:
+    """Fill `data` with the bytes at `offset`, in one system call if the kernel allows, and return it."""
     done = 0
-    while done < length:
+    while done < len(data):
         count = os.preadv(descriptor, [data[done:]], offset + done)
         if not count:
             raise OSError(errno.EIO, "the file shrank while it was read")

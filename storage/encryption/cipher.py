@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import secrets
 import struct
-from collections.abc import Iterable
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -79,28 +78,10 @@ class PackCipher:
         """
         if self._cipher is None:
             return part
-        room = memoryview(bytearray(max(0, len(part) - TAG_SIZE)))
-        for fault in self.decrypt_all([(part, offset)], room).values():
-            raise ValueError(fault)
-        return room
-
-    def decrypt_all(self, parts: Iterable[tuple[Bytes, int]], room: memoryview) -> dict[int, str]:
-        """Decrypt several chunks of this pack into the buffer `room`, back to back.
-
-        :param parts: each encrypted chunk, with its offset in the pack.
-        :returns: why a chunk failed to decrypt, by its position in `parts`.
-        """
-        assert self._cipher is not None
-        faults = {}
-        begin = 0
-        for number, (part, offset) in enumerate(parts):
-            end = begin + len(part) - TAG_SIZE
-            try:  # `decrypt` would block all other Python threads
-                self._cipher.decrypt_into(*self._aead_arguments(offset, part), room[begin:end])
-            except (InvalidTag, ValueError):
-                faults[number] = _AUTHENTICATION_FAILED
-            begin = end
-        return faults
+        try:
+            return self._cipher.decrypt(*self._aead_arguments(offset, part))
+        except InvalidTag as error:
+            raise ValueError(_AUTHENTICATION_FAILED) from error
 
     def _aead_arguments(self, offset: int, part: Bytes) -> tuple[bytes, Bytes, bytes]:
         nonce = offset.to_bytes(12, "little")

@@ -1,12 +1,14 @@
 """Adapters that store a small file from bytes in memory (`BytesSource`), and read one back into memory
-(`BytesSink`).
+(`BytesSink`) or to any other destinations (`PlainSink`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cw_snapshot.storage.interfaces import Piece
+import numpy as np
+
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.storage.pages import Bytes, round_up
 
 
@@ -30,20 +32,27 @@ class BytesSource:
         pass
 
 
-class BytesSink:
+class PlainSink:
+    """A `PageSink` whose destinations are known, and already read as zeros. Without any, the pages are
+    verified and dropped.
+    """
+
+    def __init__(self, destinations: Sequence[Destination] = ()) -> None:
+        self._destinations = destinations
+
+    def destinations(self, data: RunArray) -> Sequence[Destination]:
+        return self._destinations
+
+    def zero(self, runs: RunArray) -> None:
+        pass
+
+
+class BytesSink(PlainSink):
     """A `PageSink` that collects a file of `size` bytes in memory. Pages that are never written stay zero."""
 
     def __init__(self, size: int) -> None:
-        self._size = size
-        self._data = bytearray(size)
-
-    def write(self, pieces: Sequence[Piece]) -> None:
-        for start, data in pieces:
-            kept = data[: self._size - start]
-            self._data[start : start + len(kept)] = kept
-
-    def zero(self, start: int, nbytes: int) -> None:
-        pass  # it was made of zeros, and each page comes at most once
+        self._data = np.zeros(size, np.uint8)
+        super().__init__([Destination(spans_of(0, size, self._data.ctypes.data))])
 
     def value(self) -> bytes:
-        return bytes(self._data)
+        return self._data.tobytes()

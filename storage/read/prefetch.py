@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import mmap
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import numpy as np
+from numpy.typing import NDArray
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
-from cw_snapshot.storage.read.fetch import ChunkFetcher, DecodedChunks
+from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, plan_reads
 
 _HUGE_PAGE = 2 << 20
@@ -38,17 +40,18 @@ class Prefetcher:
         self._table = table
         self._monitor = PipelineMonitor()
         self._paused = False
-        self._decoded: dict[PackRead, list[DecodedChunks]] = {}
+        self._decoded: dict[PackRead, NDArray[np.uint8]] = {}
         self._thread = threading.Thread(target=self._run, args=(threads, memory), name="cw-head", daemon=True)
         self._thread.start()
 
     def _run(self, threads: int, memory: int) -> None:
         reads = []
-        for read in plan_reads(self._table, ReadLimits()):
+        for read in plan_reads(self._table, ReadLimits(self._repository.backend.read_size)):
             if (size := self._buffer_size(read)) <= memory:
                 memory -= size
                 reads.append(read)
         with suppress(CwError, OSError, MemoryError):
+            threads = min(threads, max(1, len(os.sched_getaffinity(0)) - 1))  # one CPU is the restore's own
             run_workers(self._monitor, reads, self._worker, name="cw-head", threads=threads)
 
     def _buffer_size(self, read: PackRead) -> int:
@@ -70,7 +73,9 @@ class Prefetcher:
             room = mmap.mmap(-1, self._buffer_size(read), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             with suppress(OSError):  # a kernel without huge pages
                 room.madvise(mmap.MADV_HUGEPAGE)
-            self._decoded[read] = list(fetcher.batches(read, into=np.frombuffer(room, np.uint8)))
+            chunks = np.frombuffer(room, np.uint8)
+            fetcher.decode(read, chunks)
+            self._decoded[read] = chunks
 
         return decode
 
@@ -101,10 +106,10 @@ class Prefetcher:
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
         self._decoded = {}
 
-    def hand_over(self, table: ChunkTable) -> dict[PackRead, list[DecodedChunks]]:
-        """Stop prefetching, and return the chunks decompressed so far, keyed by the read of a pack that
-        fetched them. The result is empty if `table`, the chunks that the restore now wants, differs from the
-        chunks that were to be prefetched.
+    def hand_over(self, table: ChunkTable) -> dict[PackRead, NDArray[np.uint8]]:
+        """Stop prefetching, and return the chunks decompressed so far, back to back, keyed by the read of a
+        pack that fetched them. The result is empty if `table`, the chunks that the restore now wants, differs
+        from the chunks that were to be prefetched.
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         self.wait()

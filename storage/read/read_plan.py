@@ -12,6 +12,7 @@ from dataclasses import dataclass, fields
 import numpy as np
 from numpy.typing import NDArray
 
+from cw_snapshot._system.destinations import RunArray
 from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ZERO, Extents
@@ -61,28 +62,22 @@ class PackRead:
     last: int
     """The exclusive end of the range of chunks that this read covers, as a row number of the `ChunkTable`."""
 
+    @property
+    def rows(self) -> slice:
+        return slice(self.first, self.last)
+
 
 @dataclass(frozen=True)
-class ChunkDestinations:
-    """Where a restore writes each chunk: into which files or process memories, and at which addresses. The
-    destinations of the chunk in row r of the `ChunkTable` are the array elements `bounds[r]` to `bounds[r +
-    1]`.
+class ChunkPlaces:
+    """Where each chunk occurs in the files or process memories (streams) that are restored. The places of the
+    chunk in row r of the `ChunkTable` are the array elements `bounds[r]` to `bounds[r + 1]`.
     """
 
     bounds: NDArray[np.int64]
-    sink: NDArray[np.int64]
-    """For each write of a restored chunk, which file or process memory receives it, as an index into the list
-    of files and process memories that are being restored.
-    """
+    stream: NDArray[np.int64]
+    """For each place, its stream, as a position in the list of those that are restored."""
     start: NDArray[np.uint64]
-    """For each write of a chunk, the memory address or file offset at which it goes."""
-
-
-@dataclass(frozen=True)
-class ZeroRun:
-    sink: int
-    start: int
-    nbytes: int
+    """For each place, its memory address or file offset."""
 
 
 def chunk_table(
@@ -168,31 +163,27 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
     return np.flatnonzero(wanted)
 
 
-def plan_destinations(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkDestinations:
+def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkPlaces:
     """Find for every chunk in `table` the files or process memories (`streams`) that contain it, and its
     addresses in them.
     """
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
     data = [extents[extents["chunk"] != ZERO] for extents in streams]
-    sink = np.repeat(np.arange(len(data)), [len(extents) for extents in data])
+    stream = np.repeat(np.arange(len(data)), [len(extents) for extents in data])
     start = np.concatenate([np.zeros(0, np.uint64), *(extents["start"] for extents in data)])
     chunk = np.concatenate([np.zeros(0, np.uint32), *(extents["chunk"] for extents in data)])
     row = row_of[chunk]
     order = np.argsort(row, kind="stable")
     bounds = np.zeros(len(table) + 1, dtype=np.int64)
     np.cumsum(np.bincount(row, minlength=len(table)), out=bounds[1:])
-    return ChunkDestinations(bounds=bounds, sink=sink[order], start=start[order])
+    return ChunkPlaces(bounds=bounds, stream=stream[order], start=start[order])
 
 
-def zero_runs(streams: Sequence[Extents]) -> list[ZeroRun]:
-    """Return all ranges of zero pages in these files or process memories (`streams`)."""
-    runs = []
-    for sink, extents in enumerate(streams):
-        zero = extents[extents["chunk"] == ZERO]
-        sizes = zero["pages"].astype(np.int64) * PAGE_SIZE
-        runs += [
-            ZeroRun(sink, start, nbytes)
-            for start, nbytes in zip(zero["start"].tolist(), sizes.tolist(), strict=True)
-        ]
-    return runs
+def page_runs(extents: Extents) -> tuple[RunArray, RunArray]:
+    """Return the ranges of a stream's pages that hold data, and those that are all zeros."""
+    runs = np.empty((len(extents), 2), np.uint64)
+    runs[:, 0], runs[:, 1] = extents["start"], extents["pages"]
+    runs[:, 1] *= PAGE_SIZE
+    zero = extents["chunk"] == ZERO
+    return runs[~zero], runs[zero]

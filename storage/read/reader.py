@@ -6,6 +6,7 @@ against its id before it is delivered.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,6 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
@@ -34,34 +36,33 @@ from cw_snapshot.storage.format.manifest import (
     ManifestStream,
     decode_manifest,
 )
-from cw_snapshot.storage.interfaces import PageSink, Piece
-from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
+from cw_snapshot.storage.interfaces import PageSink
+from cw_snapshot.storage.pages import Bytes, page_buffer
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_with_prefetch
 from cw_snapshot.storage.read.bytes_streams import BytesSink
-from cw_snapshot.storage.read.fetch import ChunkFetcher, DecodedChunks, read_stored
+from cw_snapshot.storage.read.delivery import Delivery
+from cw_snapshot.storage.read.fetch import ChunkFetcher, read_stored
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.read_plan import (
-    ChunkDestinations,
     ChunkTable,
     PackRead,
     ReadLimits,
-    ZeroRun,
     chunk_table,
     find_wrong_length,
-    plan_destinations,
+    page_runs,
+    plan_places,
     plan_reads,
     wanted_chunks,
-    zero_runs,
 )
 
 MAX_FILE_SIZE = 256 << 20
 """Largest file that `read_file` returns, in bytes."""
 
-_ZERO_BATCH = 256
 _MIN_FETCHERS = 4
 """The fewest threads that fetch from the store, because a single request does not saturate a network."""
 
-_Task = PackRead | list[ZeroRun]
+_Fetched = tuple[PackRead, Bytes, NDArray[np.uint8] | None]
+"""A read, its bytes, and the buffer that they may lie in; no buffer if its chunks were prefetched."""
 
 ProgressCallback = Callable[[int, int], None]
 """A callback that is given the bytes processed so far, and the total to process."""
@@ -193,49 +194,59 @@ class TreeReader:
         chunk is found only when it is read, and it is never delivered. The first error stops all threads and
         is raised.
 
-        :param threads: threads that decompress and write. Each holds one read (`limits.longest` bytes)
-            and its chunks, decompressed. As many more, at least 4, read ahead; each holds one read.
+        :param threads: threads that decompress and write, but no more than there are CPUs for. Each holds one
+            read (`limits.longest` bytes) and one chunk. As many more, at least 4, read ahead; each holds one
+            read.
         :param progress: called by one thread at a time, with ascending numbers.
         :raises StreamMissingError: there is no stream of that name.
         :raises IntegrityError: what is stored can't be trusted.
         """
         streams = [self._stream(name).extents for name in sinks]
-        targets = list(sinks.values())
         index = self._load_index()
         table = self._locate(streams, index)
-        deliveries = plan_destinations(streams, table, len(self._manifest.chunks))
-        zeros = zero_runs(streams)
-        tasks: list[_Task] = [zeros[at : at + _ZERO_BATCH] for at in range(0, len(zeros), _ZERO_BATCH)]
+        destinations, zero_bytes = [], 0
+        for sink, extents in zip(sinks.values(), streams, strict=True):
+            data, zeros = page_runs(extents)
+            destinations.append(sink.destinations(data))
+            if len(zeros):
+                sink.zero(zeros)
+                zero_bytes += int(zeros[:, 1].sum())
+        delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
         decoded = prefetcher.hand_over(table) if prefetcher else {}
+        reads = plan_reads(table, limits or ReadLimits(self._repository.backend.read_size))
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
-        tasks += sorted(plan_reads(table, limits or ReadLimits()), key=lambda read: read not in decoded)
-        total = sum(int(extents["pages"].sum(dtype=np.uint64)) for extents in streams) * PAGE_SIZE
-        meter = ProgressCounter(progress, total)
+        tasks = sorted(reads, key=lambda read: read not in decoded)
+        meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
+        if zero_bytes:
+            meter.add(zero_bytes)
         monitor = PipelineMonitor()
         backend = self._repository.backend.with_cancellation(monitor.failed)
         repository = self._repository
+        threads = min(threads, len(os.sched_getaffinity(0)))
 
-        def fetch(task: _Task) -> tuple[_Task, Bytes]:
-            return task, b"" if isinstance(task, list) or task in decoded else read_stored(
-                backend, index, task
-            )
+        longest = max((read.length for read in reads), default=0)
+        rooms: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
 
-        def worker() -> Callable[[tuple[_Task, Bytes]], None]:
+        def fetch(read: PackRead) -> _Fetched:
+            if read in decoded:
+                return read, b"", None
+            try:
+                room = rooms.pop()
+            except IndexError:
+                room = page_buffer(longest)
+            return read, read_stored(backend, index, read, room), room
+
+        def worker() -> Callable[[_Fetched], None]:
             fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
 
-            def work(fetched: tuple[_Task, Bytes]) -> None:
-                task, stored = fetched
-                if isinstance(task, list):
-                    for run in task:
-                        targets[run.sink].zero(run.start, run.nbytes)
-                    meter.add(sum(run.nbytes for run in task))
-                    return
-                done = 0
-                for found in decoded.pop(task, None) or fetcher.batches(task, stored=stored):
-                    for number, pieces in plan_writes(found, deliveries).items():
-                        targets[number].write(pieces)
-                        done += sum(len(data) for _, data in pieces)
-                meter.add(done)
+            def work(fetched: _Fetched) -> None:
+                read, stored, room = fetched
+                if room is None:
+                    delivery.write(read.rows, decoded.pop(read))
+                else:
+                    fetcher.deliver(read, stored, delivery)
+                    rooms.append(room)
+                meter.add(delivery.bytes_of(read.rows))
 
             return work
 
@@ -307,34 +318,6 @@ class TreeReader:
             what = f"chunk {id_hex(ids[wrong])} has another length in its pack"
             raise ManifestDamagedError(name=self._name, what=what)
         return table
-
-
-def plan_writes(chunks: DecodedChunks, deliveries: ChunkDestinations) -> dict[int, list[Piece]]:
-    """Turn a buffer of decompressed chunks into the writes that restore them. The result is keyed by
-    destination: an index into the list of files and process memories being restored. Chunks that are adjacent
-    both in the buffer and at the destination become one write.
-    """
-    if not chunks.places:
-        return {}
-    first, last = chunks.places[0][0], chunks.places[-1][0]
-    bounds = deliveries.bounds[first : last + 2].tolist()
-    sinks = deliveries.sink[bounds[0] : bounds[-1]].tolist()
-    starts = deliveries.start[bounds[0] : bounds[-1]].tolist()
-    wanted = sorted(
-        (sinks[at - bounds[0]], starts[at - bounds[0]], begin, end)
-        for row, begin, end in chunks.places
-        for at in range(bounds[row - first], bounds[row - first + 1])
-    )
-    writes: dict[int, list[Piece]] = {}
-    at = 0
-    while at < len(wanted):
-        sink, start, begin, end = wanted[at]
-        at += 1
-        while at < len(wanted) and wanted[at][:3] == (sink, start + end - begin, end):
-            end = wanted[at][3]
-            at += 1
-        writes.setdefault(sink, []).append((start, chunks.data[begin:end]))
-    return writes
 
 
 class ProgressCounter:

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from types import TracebackType
 
 import numpy as np
@@ -21,10 +22,12 @@ from numpy.typing import NDArray
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ZERO, Extents, ManifestStream
 from cw_snapshot.storage.interfaces import PageSource
-from cw_snapshot.storage.pages import PAGE_SIZE, Bytes, Run
+from cw_snapshot.storage.pages import PAGE_SIZE, Run
 from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, plan_reads, select_rows
 from cw_snapshot.storage.read.reader import TreeReader
+
+_Chunk = NDArray[np.uint8]
 
 
 @dataclass(frozen=True)
@@ -159,11 +162,11 @@ class SequentialReader:
         for stream in self._streams:
             yield stream, _StreamPages(stream.extents, chunks)
 
-    def _chunks(self) -> Iterator[Bytes]:
+    def _chunks(self) -> Iterator[_Chunk]:
         """Yield the bytes of the tree's chunks in address order, one file or process after the other, repeats
         included.
         """
-        held: dict[int, Bytes] = {}
+        held: dict[int, _Chunk] = {}
         at = 0
         coming = self._begin(self._steps[0]) if self._steps else []
         for number, step in enumerate(self._steps):
@@ -176,18 +179,24 @@ class SequentialReader:
             at = step.stop
             for chunk in step.drop:
                 del held[chunk]
+            for chunk in step.stay:  # or it would keep all that were read with it
+                held[chunk] = held[chunk].copy()
 
-    def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, Bytes]]]:
+    def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, _Chunk]]]:
         """Start reading one group of chunks (`step`) in the background, and return a future for
         each request.
         """
         table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
-    def _read(self, table: ChunkTable, read: PackRead) -> dict[int, Bytes]:
+    def _read(self, table: ChunkTable, read: PackRead) -> dict[int, _Chunk]:
         key, cipher = self._repository.config.key, self._repository.cipher
         fetcher = ChunkFetcher(self._backend, self._index, table, key, cipher)
-        return {int(table.number[row]): bytes(chunk) for row, chunk in fetcher.chunks(read)}
+        sizes = table.raw[read.rows].tolist()
+        chunks = np.empty(sum(sizes), np.uint8)
+        fetcher.decode(read, chunks)
+        places = zip(table.number[read.rows].tolist(), pairwise([0, *accumulate(sizes)]), strict=True)
+        return {number: chunks[begin:end] for number, (begin, end) in places}
 
 
 class _StreamPages:
@@ -196,11 +205,11 @@ class _StreamPages:
     for.
     """
 
-    def __init__(self, extents: Extents, chunks: Iterator[Bytes]) -> None:
+    def __init__(self, extents: Extents, chunks: Iterator[_Chunk]) -> None:
         self._extents = extents
         self._chunks = chunks
         self._pieces = iter(zip(extents["pages"].tolist(), extents["chunk"].tolist(), strict=True))
-        self._data: memoryview | None = None
+        self._data: _Chunk | None = None
         """The chunk that is being delivered; None during a run of zero pages."""
         self._at = self._end = 0
         """How many bytes of the current chunk or run of zero pages were delivered; `_end` is its length."""
@@ -215,15 +224,14 @@ class _StreamPages:
         return list(zip(start[first].tolist(), (ends - start[first]).tolist(), strict=True))
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        done = 0
+        done, target = 0, np.frombuffer(buffer, np.uint8)  # numpy copies without the GIL
         while done < len(buffer):
             if self._at == self._end:
                 pages, chunk = next(self._pieces)
-                self._data = None if chunk == ZERO else memoryview(next(self._chunks))
+                self._data = None if chunk == ZERO else next(self._chunks)
                 self._at, self._end = 0, pages * PAGE_SIZE
             count = min(self._end - self._at, len(buffer) - done)
-            data = bytes(count) if self._data is None else self._data[self._at : self._at + count]
-            buffer[done : done + count] = data
+            target[done : done + count] = 0 if self._data is None else self._data[self._at : self._at + count]
             self._at += count
             done += count
 

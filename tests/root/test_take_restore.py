@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.snapshot.kernel import procfs
 from tests.engine import COUNTER, Engine, consecutive, eventually, states
 from tests.take_here import after, take_here
 
@@ -196,3 +197,23 @@ def test_output_of_a_process_that_others_had_started(engine: Engine) -> None:
     assert "goes where it went before" in done.err
     eventually("it goes on", lambda: len(output.read_text().splitlines()) > before + 5)
     assert engine.log("loose") == []
+
+
+HUGE = """
+import hashlib, itertools, mmap, os, time
+area = mmap.mmap(-1, 34 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+area.madvise(mmap.MADV_HUGEPAGE)
+area[:] = os.urandom(len(area))
+while True: print(hashlib.sha256(area).hexdigest(), flush=True); time.sleep(0.2)
+"""
+
+
+def test_memory_that_asked_for_huge_pages_is_restored_onto_them(engine: Engine) -> None:
+    """criu gives the advice again before we write, so the kernel faults once for 2 MiB."""
+    engine.job("huge", [sys.executable, "-u", "-c", HUGE])
+    engine.wait_lines("huge", 1)
+    before = procfs.anonymous_huge_bytes(engine.root("huge"))
+    engine.take("huge", "--stop")
+    engine.restore("latest:huge")
+    assert procfs.anonymous_huge_bytes(engine.root("huge")) >= before // 2  # free huge pages may be scarce
+    assert len(set(engine.wait_lines("huge", 2))) == 1

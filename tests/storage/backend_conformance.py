@@ -76,6 +76,8 @@ class BackendConformance:
         backend.put("a", b"0123456789")
         for offset, length, expected in RANGES:
             assert bytes(backend.get_range("a", offset, length)) == expected, (offset, length)
+            buffer = memoryview(bytearray(len(expected)))
+            assert bytes(backend.get_range_into("a", offset, buffer)) == expected, (offset, length)
 
     def test_a_range_beyond_the_end_is_refused(self, backend: Backend) -> None:
         backend.put("a", b"0123456789")

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ObjectMissingError, ObjectTooShortError, StoreFullError
@@ -20,8 +21,9 @@ from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.commit import Commit, NodeManifest
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.manifest import EXTENT, Extents, ManifestRef
+from cw_snapshot.storage.format.native import address
 from cw_snapshot.storage.format.packs import ENTRY, ENTRY_SIZE, HEADER_SIZE, TRAILER_SIZE
-from cw_snapshot.storage.interfaces import PageSource, Piece
+from cw_snapshot.storage.interfaces import PageSource
 from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
@@ -113,34 +115,40 @@ class EndlessSource(PieceSource):
 
 
 class PageRecorder:
-    """A `PageSink` that keeps every page and refuses to get one twice."""
+    """A `PageSink` that keeps every page, for one restore."""
+
+    _UNWRITTEN = b"not written yet." * (PAGE_SIZE // 16)
 
     def __init__(self) -> None:
-        self.pages: dict[int, bytes] = {}
         self.zeros: set[int] = set()
-        self._lock = threading.Lock()
+        self._starts: list[int] = []
+        self._memory = bytearray()
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        assert pieces
-        beyond = 0
-        for start, data in pieces:
-            assert start % PAGE_SIZE == len(data) % PAGE_SIZE == 0 and len(data) > 0
-            assert start >= beyond, "pieces ascend"
-            beyond = start + len(data)
-            with self._lock:
-                for at in range(0, len(data), PAGE_SIZE):
-                    self._add(start + at, bytes(data[at : at + PAGE_SIZE]))
+    def destinations(self, data: RunArray) -> list[Destination]:
+        assert not self._starts, "it was asked twice"
+        self._starts = _page_starts(data)
+        self._memory = bytearray(self._UNWRITTEN * len(self._starts))
+        targets = np.cumsum(data[:, 1]) - data[:, 1] + np.uint64(address(self._memory))
+        return [Destination(spans_of(data[:, 0], data[:, 1], targets))]
 
-    def zero(self, start: int, nbytes: int) -> None:
-        assert start % PAGE_SIZE == 0 and nbytes % PAGE_SIZE == 0 and nbytes > 0
-        with self._lock:
-            for at in range(start, start + nbytes, PAGE_SIZE):
-                self._add(at, bytes(PAGE_SIZE))
-                self.zeros.add(at)
+    def zero(self, runs: RunArray) -> None:
+        assert not self.zeros, "it was asked twice"
+        self.zeros = set(_page_starts(runs))
+        assert self.zeros.isdisjoint(self._starts)
 
-    def _add(self, start: int, page: bytes) -> None:
-        assert start not in self.pages, f"page {start:#x} was delivered twice"
-        self.pages[start] = page
+    @property
+    def pages(self) -> dict[int, bytes]:
+        """The pages that were written so far, and the zeros."""
+        written = pages_of([(0, bytes(self._memory))]).values()
+        found = zip(self._starts, written, strict=True)
+        return dict.fromkeys(self.zeros, bytes(PAGE_SIZE)) | {
+            start: page for start, page in found if page != self._UNWRITTEN
+        }
+
+
+def _page_starts(runs: RunArray) -> list[int]:
+    assert not (runs % PAGE_SIZE).any() and runs[:, 1].all()
+    return [at for start, size in runs.tolist() for at in range(start, start + size, PAGE_SIZE)]
 
 
 def pages_of(pieces: Pieces) -> dict[int, bytes]:

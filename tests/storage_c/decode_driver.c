@@ -1,8 +1,10 @@
 /* Frames with any damage, in memory that ends where they do: what is wrong with them is told, and nothing is touched
- * beyond them, their chunks and the room. */
+ * beyond them, their chunks and the room. Only the right chunk is ever delivered, and only into its spans. */
+#define _GNU_SOURCE
 #include <stdlib.h>
 
 #include "../../storage_c/decode.c"
+#include "../../storage_c/deliver.c"
 #include "../../storage_c/planes.c"
 
 #define SIZE 4096
@@ -13,18 +15,58 @@ static void check(int condition)
 		abort();
 }
 
-/* Decode the frame where nothing is to spare. */
-static const char *decode_one(ZSTD_DCtx *context, enum codec codec, const uint8_t *bytes, uint32_t stored, uint8_t *chunk)
+static const uint8_t key[32] = { 1 }, secret[CW_SECRET_SIZE] = { 2 };
+static uint8_t id[CW_ID_SIZE], right[SIZE];
+
+/* Decode the frame where nothing is to spare, sealed or not, and deliver all but the first and last 10 bytes. */
+static const char *decode_one(ZSTD_DCtx *context, enum codec codec, const uint8_t *bytes, uint32_t size, uint8_t *chunk)
 {
-	uint8_t *frame = malloc(stored), *room = malloc(SIZE), code = (uint8_t)codec;
-	uint32_t at = 0, size = SIZE;
+	const bool sealed = rand() % 2;
+	uint32_t offset = 64, raw = SIZE, stored = size + (sealed ? CW_TAG_SIZE : 0);
+	size_t longest = stored > SIZE ? (stored + 3) & ~3U : SIZE;
+	uint8_t *frame = malloc(stored), *room = malloc(3 * longest), *target = calloc(1, SIZE - 20), code = (uint8_t)codec;
+	struct cw_frames frames = { frame, stored, offset, 1, 0, &offset, &stored, &raw, &code, id, key,
+				    sealed ? secret : NULL, room, longest };
+	const struct cw_span spans[] = { { 0, 5, 0 }, { SIZE + 10, 90, (uintptr_t)target },
+					 { SIZE + 100, SIZE - 110, (uintptr_t)target + 90 }, { 2 * SIZE, 5, 0 } };
+	const struct cw_destination destination = { spans, 4, rand() % 2 ? getpid() : 0, -1, NULL };
+	const int64_t ends[] = { 0, 1 };
+	const uint64_t start = SIZE;
+	const struct cw_plan plan = { ends, ends, &start, ends, &destination };
+	struct cw_delivery delivery = { .plan = &plan };
+	struct cw_cipher *cipher = cw_cipher_new(secret);
 	const char *fault;
 
-	memcpy(frame, bytes, stored);
-	check(cw_decode(context, 1, frame, &at, &stored, &code, &size, chunk, room, &fault) == (fault != NULL));
+	memcpy(frame, bytes, size);
+	check(!sealed || cw_seal(cipher, offset, frame, size, frame));
+	check(cw_decode(context, &frames, rand() % 2 ? chunk : NULL, &delivery, &fault) == (fault != NULL));
+	check(!delivery.error);
+	for (size_t i = 0; i < SIZE - 20; i++)
+		check(target[i] == (fault ? 0 : right[10 + i]));
+	cw_cipher_free(cipher);
 	free(frame);
 	free(room);
+	free(target);
 	return fault;
+}
+
+/* The thread has a destination's NUMA policy while it writes there, and its own again in the end. */
+static void check_policies(void)
+{
+	struct cw_policy local = { .mode = 4 }; /* MPOL_LOCAL */
+	const struct cw_span span = { 0, 1, (uintptr_t)id };
+	const struct cw_destination destination = { &span, 1, 0, -1, &local };
+	const int64_t ends[] = { 0, 1 };
+	const struct cw_plan plan = { ends, ends, &span.start, ends, &destination };
+	struct cw_delivery delivery = { .plan = &plan };
+	int before, during, after;
+
+	check(!syscall(SYS_get_mempolicy, &before, NULL, 0UL, NULL, 0UL));
+	check(cw_deliver_chunk(&delivery, 0, key, 1));
+	check(!syscall(SYS_get_mempolicy, &during, NULL, 0UL, NULL, 0UL));
+	cw_end_delivery(&delivery);
+	check(!syscall(SYS_get_mempolicy, &after, NULL, 0UL, NULL, 0UL));
+	check(during == 4 && after == before);
 }
 
 /* A frame of planes, of which `zipped` are compressed. */
@@ -52,6 +94,8 @@ int main(void)
 	ZSTD_DCtx *context = ZSTD_createDCtx();
 	uint8_t *planes = malloc(SIZE), *chunk = malloc(SIZE), *frame = malloc(4 * SIZE);
 
+	check(cw_load_libcrypto("libcrypto.so.3"));
+	check_policies();
 	for (size_t i = 0; i < SIZE; i++)
 		planes[i] = (uint8_t)(i / 64);
 	for (uint32_t width = 2; width <= 4; width += 2)
@@ -59,12 +103,15 @@ int main(void)
 			enum codec codec = width == 2 ? PLANES_2 : PLANES_4;
 			uint32_t stored = make_frame(frame, planes, width, zipped);
 
-			check(!decode_one(context, codec, frame, stored, chunk));
 			for (size_t i = 0; i < SIZE; i++)
-				check(chunk[i] == planes[i % width * (SIZE / width) + i / width]);
+				right[i] = planes[i % width * (SIZE / width) + i / width];
+			cw_chunk_id(key, right, SIZE, id);
+			for (int n = 0; n < 20; n++)
+				check(!decode_one(context, codec, frame, stored, chunk) &&
+				      !decode_one(context, RAW, right, SIZE, chunk));
 			for (uint32_t left = 0; left < stored; left += 7)
 				check(decode_one(context, codec, frame, left, chunk) != NULL);
-			for (int n = 0; n < 3000; n++) {
+			for (int n = 0; n < 2000; n++) {
 				uint8_t *byte = frame + (rand() % 2 ? rand() % (int)(4 * width + 16) : rand() % (int)stored);
 				uint8_t before = *byte;
 

@@ -66,6 +66,8 @@ _MEMORY_PARTS = 4
 """The divisor of the available memory that gives a restore's budget for prefetched pages: 4 means a
 quarter.
 """
+_MOST_PREFETCHED = 4 << 30
+"""The most bytes of prefetched pages, unless the setting `limit_memory` says otherwise."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -207,7 +209,7 @@ class RestoreParticipant(Participant):
         self._prefetcher = reader.prefetch(
             [name for name in reader.streams if name.startswith("pages/")],
             threads=self._settings.threads - 1,
-            memory=min(room, self._settings.limit_memory or room),
+            memory=min(room, self._settings.limit_memory or _MOST_PREFETCHED),
         )
 
     def _fetch(self) -> None:

@@ -7,16 +7,14 @@ in every child. criu still restores that way the pages that can't be moved.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.family_images import FOLDER, PE_PARENT, run_of
 from cw_snapshot.snapshot.memory.ranges import Ranges
@@ -54,12 +52,12 @@ class StagedFamily:
 
     :param folder: criu's images.
     :param stream: the name under which the snapshot stores these pages.
-    :param to_file: writes to the image file of the shared pages.
+    :param file: the image file of the shared pages.
     """
 
-    def __init__(self, folder: Path, stream: str, to_file: Callable[[Sequence[Piece]], None]) -> None:
+    def __init__(self, folder: Path, stream: str, file: Destination) -> None:
         self._folder = folder
-        self._to_file = to_file
+        self._file = file
         self._owner = 0
         """A stand-in pid for the pages that a group of processes share after a fork: `PageStaging`, which
         holds arriving pages during a restore, files them by pid. It is negative, so that no real process has
@@ -93,8 +91,10 @@ class StagedFamily:
             self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own)
             spans += vmas
         self.staging_mappings = self._lay_out(spans)
-        self._staged = self._index(Ranges.union([m.remapped for m in self._members.values()]))
-        self._filed = self._index(Ranges.union([m.left for m in self._members.values()]))
+        self._staged = Ranges.union([m.remapped for m in self._members.values()])
+        self._filed = Ranges.union([m.left for m in self._members.values()])
+        if (self._staged | self._filed) - self._addresses:
+            raise images.ImageDamagedError(path=folder / FOLDER, why="it lacks pages of a member")
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
         """Return the mappings that the restoring criu must create in itself to hold the pages that the job's
@@ -110,30 +110,38 @@ class StagedFamily:
             claimed |= mapped
         return mappings.layout_for_process(self._owner, spans)
 
-    def _index(self, wanted: Ranges) -> _StreamIndex:
-        """Return a table of where the pages at the `wanted` addresses lie in the snapshot's file of the pages
-        that a group of processes share after a fork. That file holds them without gaps, in address order.
+    def _spans(self, wanted: Ranges, shift: int | None) -> NDArray[np.uint64]:
+        """Return where the pages at the `wanted` addresses lie in the stored stream, which holds the family's
+        pages without gaps, in address order. Their targets are their addresses plus `shift`, or with None
+        their offsets in the stream.
         """
-        if wanted - self._addresses:
-            raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lacks pages of a member")
         offsets = self._addresses.bytes_in(np.zeros_like(wanted.starts), wanted.starts)
-        return _StreamIndex(
-            offsets.tolist(), (offsets + wanted.ends - wanted.starts).tolist(), wanted.starts.tolist()
+        return spans_of(
+            offsets, wanted.ends - wanted.starts, offsets if shift is None else wanted.starts + shift
         )
 
-    def write(self, pieces: Sequence[Piece]) -> None:
-        if self.staging is None:
-            self._to_file(pieces)
-            return
-        if filed := [(offset, data) for offset, _, data in self._filed.select(pieces)]:
-            self._to_file(filed)
-        staged = [(address, data) for _, address, data in self._staged.select(pieces)]
-        self.staging.write(self._owner, staged)
+    def _addresses_of(self, runs: RunArray) -> Ranges:
+        """Return the addresses of the pages in these runs of the stored stream."""
+        starts, sizes = runs.astype(np.int64).T
+        ends = np.cumsum(self._addresses.ends - self._addresses.starts)
+        if len(runs) and starts[-1] + sizes[-1] > self._addresses.bytes:
+            raise images.ImageDamagedError(path=self._folder / FOLDER, why="it lists too few pages")
+        shifts = self._addresses.ends - ends
+        first, last = (at + shifts[ends.searchsorted(at, "right")] for at in (starts, starts + sizes - 1))
+        return Ranges.between(first, last + 1) & self._addresses
 
-    def zero(self, start: int, nbytes: int) -> None:
-        """Do nothing when a restore reports a range of zeros among the pages that processes share after a
-        fork. Such pages go to new mappings in criu or to a new image file, and both read as zeros already.
-        """
+    def destinations(self, data: RunArray) -> list[Destination]:
+        if self.staging is None or not self._members:
+            return [self._file]
+        found = [Destination(self._spans(self._filed, None), fd=self._file.fd)]
+        staged = self._staged & self._addresses_of(data)
+        for mapping in self.staging_mappings:
+            pages = staged & Ranges.of([(start, end - start) for start, end in mapping.claimed])
+            found.append(self.staging.destination(mapping, pages, self._spans(pages, mapping.shift)))
+        return found
+
+    def zero(self, runs: RunArray) -> None:
+        """Do nothing: the pages go to new mappings in criu or to a new image file, and both read as zeros."""
 
     def share_with_members(self) -> None:
         """Once all pages that a group of processes share after a fork are in the restoring criu's memory,
@@ -149,24 +157,3 @@ class StagedFamily:
                 family_images.pagemap_entry(start, end - start, PE_PARENT) for start, end in left
             ]
             images.store(self._folder / f"pagemap-{pid}.img", [head, *sorted(entries, key=lambda e: e.vaddr)])
-
-
-@dataclass(frozen=True, slots=True)
-class _StreamIndex:
-    """A table that translates offsets in a snapshot's stored page data to memory addresses: for each run of
-    consecutive pages, its start and end offset, and its address.
-    """
-
-    starts: list[int]
-    ends: list[int]
-    addresses: list[int]
-
-    def select(self, pieces: Sequence[Piece]) -> Iterator[tuple[int, int, memoryview]]:
-        """Yield (offset, memory address, data) for the parts of `pieces` that this table covers. Each piece
-        is an offset in the stored page data, and the bytes there.
-        """
-        for offset, data in pieces:
-            for run in range(bisect_right(self.ends, offset), bisect_left(self.starts, offset + len(data))):
-                first = max(offset, self.starts[run])
-                part = memoryview(data)[first - offset : self.ends[run] - offset]
-                yield first, self.addresses[run] + first - self.starts[run], part

@@ -19,6 +19,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot._system.destinations import Destination
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
@@ -34,6 +38,10 @@ _PageTarget = StagingMapping | ProcessSink | None
 """Where a page that arrives during a restore is written: into a mapping in criu, into the restored process,
 or (None) into a buffer in our own memory.
 """
+
+
+def _write_failure(_address: int, error: OSError) -> RemapFailedError:
+    return RemapFailedError(why=f"criu's memory: {error.strerror}")
 
 
 @dataclass(slots=True)
@@ -134,11 +142,21 @@ class PageStaging:
             for copy in copies:
                 copy()
         except UnwritableError as failed:
-            raise RemapFailedError(why=f"criu's memory: {failed.error.strerror}") from failed
+            raise _write_failure(failed.address, failed.error) from failed
         finally:
             with self._copied:
                 self._writers -= 1
                 self._copied.notify_all()
+
+    def destination(self, mapping: StagingMapping, pages: Ranges, spans: NDArray[np.uint64]) -> Destination:
+        """Record that `pages` of the mapping's owner are written to it, and return criu's memory as the
+        destination with these `spans`. The caller writes them before it calls any other method but this one.
+        """
+        with self._lock:
+            self._raise_if_closed()
+            # A repository leaves out the zero parts of a larger page.
+            mapping.written.add(pages.widened(PAGE_SIZE))
+            return Destination(spans, self._into.pid, self._into.fd, failure=_write_failure)
 
     def _raise_if_closed(self) -> None:
         if self._closed:

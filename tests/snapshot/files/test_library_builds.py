@@ -23,7 +23,6 @@ from cw_snapshot.snapshot.files.library_builds import (
     build_name,
 )
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 LIBRARY = "libcwnccl.so"
@@ -49,8 +48,7 @@ def test_only_a_builds_own_content_gets_its_name(tmp_path: Path, stream: bytes) 
     records = [FileRecord(1, str(tmp_path / "cws" / LIBRARY), os.O_RDONLY, 0, 4, 0o755)]
 
     def pour(_: FileRecord, fd: int) -> None:
-        (sink := FileSink(fd, len(stream))).write([(0, stream)])
-        sink.close()
+        os.pwrite(fd, stream, 0)
 
     libraries = RestoredStandbyLibraries(metadata, records, ContainerRoot(os.getpid()), tmp_path / "state")
     if stream == b"good":

@@ -7,6 +7,7 @@ import pytest
 
 from cw_snapshot.snapshot.files import sink as file_io
 from cw_snapshot.snapshot.files.sink import FileSink
+from tests.delivery import deliver
 
 
 def test_more_parts_than_one_call_takes(tmp_path: Path) -> None:
@@ -33,8 +34,8 @@ def test_a_call_that_writes_a_part_of_it(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_a_file_ends_within_its_last_page(tmp_path: Path) -> None:
     sink = FileSink(tmp_path / "file", 8192 + 10)
-    sink.write([(4096, b"b" * 4096), (8192, b"c" * 10 + bytes(4086))])
-    sink.write([(0, b"a" * 4096)])
+    deliver(sink, [(4096, b"b" * 4096), (8192, b"c" * 10 + bytes(4086))])
+    deliver(sink, [(0, b"a" * 4096)])
     sink.close()
     assert (tmp_path / "file").read_bytes() == b"a" * 4096 + b"b" * 4096 + b"c" * 10
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from cw_snapshot.snapshot.criu import images
@@ -21,6 +22,7 @@ from cw_snapshot.snapshot.memory.pages import (
     ProcessSink,
     SavedRegion,
 )
+from tests.delivery import deliver
 
 PAGE = 4096
 PRIVATE = mmap.MAP_PRIVATE
@@ -111,8 +113,23 @@ def test_what_was_read_from_a_dead_shadow_does_not_count() -> None:
         pages.finish()
 
 
+Write = Callable[[ProcessSink, list[tuple[int, bytes]]], None]
+both_ways = pytest.mark.parametrize("write", [deliver, ProcessSink.write], ids=["restore", "migration"])
+
+
+@both_ways
+def test_read_only_pages_are_written_too(write: Write) -> None:
+    area, data = Area(3), b"a" * PAGE + b"b" * PAGE + b"c" * PAGE
+    area.protect(1, mmap.PROT_READ)
+    sink = ProcessSink(os.getpid(), [area.vma()])
+    write(sink, [(area.start, data)])
+    sink.close()
+    assert area.map[:] == data
+
+
+@both_ways
 @pytest.mark.parametrize("span", [(0, 3 * PAGE), (PAGE, PAGE), (PAGE - 8, 2 * PAGE)])
-def test_kept_bytes_stay(span: tuple[int, int]) -> None:
+def test_kept_bytes_stay(span: tuple[int, int], write: Write) -> None:
     """A thread's rseq area is the kernel's while criu holds the thread."""
     start, size = span
     area = Area(3)
@@ -120,7 +137,7 @@ def test_kept_bytes_stay(span: tuple[int, int]) -> None:
     kept = [PreservedRange(area.start + PAGE + 64, 32), PreservedRange(area.start + 2 * PAGE - 32, 32)]
     sink = ProcessSink(os.getpid(), [area.vma()], kept)
     half = size // 2
-    sink.write([(area.start + start, b"w" * half), (area.start + start + half, b"w" * (size - half))])
+    write(sink, [(area.start + start, b"w" * half), (area.start + start + half, b"w" * (size - half))])
     sink.close()
     expected = bytearray(b"k" * area.size)
     expected[start : start + size] = b"w" * size
@@ -137,15 +154,17 @@ def test_zeros_are_written_only_over_a_file(tmp_path: Path) -> None:
     anonymous.map[:] = b"a" * anonymous.size
     vmas = sorted([over_file.vma(images.VMA_FILE_PRIVATE), anonymous.vma()], key=lambda v: v.start)
     sink = ProcessSink(os.getpid(), vmas)
-    sink.zero(over_file.start, PAGE)
-    sink.zero(anonymous.start, PAGE)
+    sink.zero(np.array([(vma.start, PAGE) for vma in vmas], np.uint64))
     sink.close()
     assert over_file.map[:] == bytes(PAGE) + b"f" * PAGE
     assert anonymous.map[:] == b"a" * anonymous.size, "new anonymous memory is zero already"
 
 
-def test_pouring_where_nothing_is_mapped() -> None:
+@pytest.mark.parametrize(
+    ("write", "address"), [(deliver, PAGE), (deliver, 1 << 63), (ProcessSink.write, PAGE)]
+)
+def test_pouring_where_nothing_is_mapped(write: Write, address: int) -> None:
     sink = ProcessSink(os.getpid(), [])
-    with pytest.raises(PageWriteFailedError, match="no such mapping"):
-        sink.write([(PAGE, b"x" * PAGE)])
+    with pytest.raises(PageWriteFailedError, match=f"{address:#x}.*no such mapping"):
+        write(sink, [(address, b"x" * PAGE)])
     sink.close()

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot._system.destinations import Destination, spans_of
 from cw_snapshot.snapshot.kernel.vm_io import Piece
 from cw_snapshot.snapshot.tuning import allocations, numa_policies
 from cw_snapshot.snapshot.tuning.numa_policies import BIND, PREFER
@@ -70,3 +71,17 @@ def test_pages_are_written_under_the_policy_of_their_range_or_process() -> None:
     tuning.write(3, write, [(200, b"other")])
     near = NumaPolicy(PREFER, NODES[:1])
     assert written == {100: (b"ab", near), 102: (b"cd", spread), 104: (b"ef", near), 200: (b"other", ours())}
+
+
+def test_a_restore_gets_one_destination_for_each_policy() -> None:
+    here, spread = allocations.describe(os.sched_getaffinity(0), NODES), NumaPolicy(3, NODES)
+    process = ProcessTuning(
+        2, (ThreadTuning((2,), policy=NumaPolicy(BIND, NODES[:1])),), (PolicyRange(102, 104, spread),)
+    )
+    tuning = RestoredTuning({"tuning": Tuning(here, (process,)).to_json()})
+    memory = Destination(spans_of(100, 6, 100), pid=77)
+    assert tuning.place(3, memory) == [memory]
+    assert [(one.pid, one.spans.tolist(), one.policy) for one in tuning.place(2, memory)] == [
+        (77, [[102, 2, 102]], (3, *numa_policies.mask(spread))),
+        (77, [[100, 2, 100], [104, 2, 104]], (PREFER, *numa_policies.mask(NumaPolicy(PREFER, NODES[:1])))),
+    ]

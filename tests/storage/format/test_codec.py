@@ -2,12 +2,8 @@ from __future__ import annotations
 
 import inspect
 import struct
-import subprocess
-import sys
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
-from unittest.mock import ANY
 
 import numpy as np
 import pytest
@@ -16,10 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pack_frames import compressed
 from storage_doubles import random_pages, text_pages
-from stored_frames import decompressed, frames_of
+from stored_frames import decompressed
 
-from cw_snapshot.errors import InternalError
-from cw_snapshot.storage.format.codec import Codec, Decompressor
+from cw_snapshot.storage.format.codec import Codec
 from cw_snapshot.storage.format.compression import CompressionEffort
 
 
@@ -149,37 +144,7 @@ def test_damaged_frames(frame: bytes, codec: int, size: int, why: str) -> None:
         decompressed(frame, codec, size)
 
 
-def test_many_frames_of_which_some_are_damaged() -> None:
-    frames = [ZEROS, b"raw!" * 1024, ZEROS[:-1], b"last" * 1024]
-    codecs = [Codec.ZSTD, Codec.RAW, Codec.ZSTD, Codec.RAW]
-    sizes = [8192, 4096, 8192, 4096]
-    chunks = memoryview(bytearray(sum(sizes)))
-    faults = Decompressor().decompress(frames_of(frames, codecs, sizes), chunks)
-    assert faults == {2: ANY}
-    assert chunks[:12288] == bytes(8192) + frames[1]
-    assert chunks[-4096:] == frames[3]
-
-
-def test_frames_that_lie_elsewhere() -> None:
-    """C reads no byte that is not there."""
-    frames = frames_of([ZEROS], [Codec.ZSTD], [8192])
-    chunks = memoryview(bytearray(8192))
-    for wrong in (replace(frames, data=ZEROS[:-1]), replace(frames, at=frames.at - np.uint32(1))):
-        with pytest.raises(InternalError):
-            Decompressor().decompress(wrong, chunks)
-    with pytest.raises(InternalError):
-        Decompressor().decompress(frames, chunks[1:])
-
-
 @given(st.binary(max_size=200), st.integers(0, 1 << 20), st.sampled_from(Codec))
 def test_any_bytes(frame: bytes, size: int, codec: Codec) -> None:
     with suppress(ValueError):
         decompressed(frame, codec, size)
-
-
-def test_exiting_frees_no_context_that_a_thread_may_use() -> None:
-    program = """from cw_snapshot.storage.format import codec
-codec.LIBRARY.ZSTD_freeDCtx = lambda _: print("freed")
-codec.Decompressor()
-in_use = codec.Decompressor()"""
-    assert subprocess.check_output([sys.executable, "-c", program]) == b"freed\n"

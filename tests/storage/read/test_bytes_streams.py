@@ -4,6 +4,7 @@ import pytest
 from storage_doubles import PAGE_SIZE
 
 from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
+from tests.delivery import deliver
 
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 10_000])
@@ -28,6 +29,5 @@ def test_a_source_gives_any_part() -> None:
 
 def test_a_sink_cuts_its_last_page() -> None:
     sink = BytesSink(5000)
-    sink.write([(PAGE_SIZE, memoryview(b"b" * PAGE_SIZE))])
-    sink.zero(0, PAGE_SIZE)
+    deliver(sink, [(PAGE_SIZE, b"b" * PAGE_SIZE)])
     assert sink.value() == bytes(PAGE_SIZE) + b"b" * 904

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from storage_doubles import FaultyBackend, MemoryBackend, PageRecorder, over, pages_of, random_pages, store
 
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ChunkDamagedError
 from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.read import fetch
 from cw_snapshot.storage.read.reader import TreeReader
 
 PAGES = 300
@@ -23,13 +24,11 @@ STREAMS = {"one": [(0, random_pages(PAGES, 1))], "two": [(0, random_pages(PAGES,
 def test_the_pour_reads_only_what_is_left(
     backend: MemoryBackend,
     repository: Repository,
-    monkeypatch: pytest.MonkeyPatch,
     *,
     early: str,
     memory: int,
     is_complete: bool,
 ) -> None:
-    monkeypatch.setattr(fetch, "BATCH_BYTES", 8 * PAGE_SIZE)
     calls: list[tuple[str, str]] = []
     counting = FaultyBackend(backend, before=lambda *call: calls.append(call))
     tree = TreeReader(over(repository, counting), store(repository, STREAMS))
@@ -43,10 +42,9 @@ def test_the_pour_reads_only_what_is_left(
     assert (not calls) == is_complete
 
 
-def test_the_pour_reports_damage(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
-    tree = TreeReader(repository, store(repository, STREAMS))
-    intact = fetch.chunk_id
-    monkeypatch.setattr(fetch, "chunk_id", lambda data, key: intact(data[1:], key))
+def test_the_pour_reports_damage(repository: Repository) -> None:
+    wrong = Repository(repository.backend, replace(repository.config, key=b"w" * 32))
+    tree = TreeReader(wrong, store(repository, STREAMS))
     prefetcher = tree.prefetch(["one"], threads=1, memory=BYTES)
     prefetcher.wait()
     sink = PageRecorder()

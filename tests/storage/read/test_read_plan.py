@@ -9,13 +9,12 @@ from cw_snapshot.storage.format.manifest import ZERO
 from cw_snapshot.storage.read.read_plan import (
     ChunkTable,
     ReadLimits,
-    ZeroRun,
     find_wrong_length,
-    plan_destinations,
+    page_runs,
+    plan_places,
     plan_reads,
     select_rows,
     wanted_chunks,
-    zero_runs,
 )
 
 P = 4096
@@ -77,22 +76,22 @@ def test_deliveries_to_every_extent_that_wants_a_chunk() -> None:
     two = extents((7 * P, 1, 0), (9 * P, 1, 0))
     rows = select_rows(table([(0, 0, 1), (0, 1, 1), (0, 2, 1)]), np.array([0, 2]))  # chunks 2 and 0
     assert wanted_chunks([one, two]).tolist() == [0, 2]
-    found = plan_destinations([one, two], rows, 3)
+    found = plan_places([one, two], rows, 3)
     assert found.bounds.tolist() == [0, 1, 4]
-    assert list(zip(found.sink.tolist(), found.start.tolist(), strict=True)) == [
+    assert list(zip(found.stream.tolist(), found.start.tolist(), strict=True)) == [
         (0, 0),
         (0, 2 * P),
         (1, 7 * P),
         (1, 9 * P),
     ]
-    assert zero_runs([one, two]) == [ZeroRun(0, P, P)]
+    assert [runs.tolist() for runs in page_runs(one)] == [[[0, P], [2 * P, P]], [[P, P]]]
 
 
 def test_nothing_wanted() -> None:
     empty = table([])
     assert plan_reads(empty, ReadLimits()) == []
-    assert plan_destinations([], empty, 0).bounds.tolist() == [0]
-    assert plan_destinations([extents((0, 1, ZERO))], empty, 0).bounds.tolist() == [0]
+    assert plan_places([], empty, 0).bounds.tolist() == [0]
+    assert plan_places([extents((0, 1, ZERO))], empty, 0).bounds.tolist() == [0]
     assert wanted_chunks([]).tolist() == []
 
 

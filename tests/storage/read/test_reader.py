@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+import sys
 import threading
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
-from random import Random
+from pathlib import Path
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from storage_doubles import (
     SMALL_CHUNKS,
+    SMALL_SIZES,
     FaultyBackend,
     MemoryBackend,
     PageRecorder,
-    Pieces,
     PieceSource,
     extents,
     over,
@@ -28,7 +29,9 @@ from storage_doubles import (
     writer,
 )
 from storage_strategies import pieces
+from stored_frames import record_decoded_ids
 
+from cw_snapshot._system.destinations import Destination, spans_of
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
@@ -43,14 +46,11 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
     StreamMissingError,
 )
-from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef, ManifestStream, encode_manifest
-from cw_snapshot.storage.interfaces import Piece
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read import reader
-from cw_snapshot.storage.read.bytes_streams import BytesSource
-from cw_snapshot.storage.read.fetch import DecodedChunks
-from cw_snapshot.storage.read.read_plan import ChunkDestinations, ReadLimits
+from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource, PlainSink
+from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
 
 STREAM = [(0x1000000, random_pages(150, 1) + bytes(9 * PAGE_SIZE) + text_pages(150, 2))]
@@ -71,21 +71,14 @@ def test_a_shared_chunk_is_read_and_decompressed_once(
     streams = {f"rank-{n}": [(n << 40, text_pages(100, 3))] for n in range(4)}
     ref = store(repository, streams)
     reads: list[tuple[str, str]] = []
-    decompressed: list[int] = []
-    real = Decompressor.decompress
-
-    def counting(self: Decompressor, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
-        decompressed.extend(frames.at.tolist())
-        return real(self, frames, chunks)
-
-    monkeypatch.setattr(Decompressor, "decompress", counting)
+    decoded = record_decoded_ids(monkeypatch)
     counting = FaultyBackend(backend, before=lambda *call: reads.append(call))
     tree = TreeReader(over(repository, counting), ref)
     sinks = {name: PageRecorder() for name in streams}
     tree.restore_pages(sinks, threads=2)
     for name, sink in sinks.items():
         assert sink.pages == pages_of(streams[name])
-    assert len(decompressed) == len(tree._manifest.chunks)
+    assert len(decoded) == len(tree._manifest.chunks)
     packs = Counter(name for verb, name in reads if verb == "get_range" and name.startswith("packs/"))
     assert max(packs.values()) == 1, "neighbours are read together"
 
@@ -112,12 +105,35 @@ def test_progress(repository: Repository) -> None:
     assert seen[-1] == (309 * PAGE_SIZE, 309 * PAGE_SIZE)
 
 
-def test_workers_are_initialised(repository: Repository) -> None:
+def test_python_does_nothing_for_each_chunk(repository: Repository) -> None:
+    """The calls of Python's and of built-in functions depend on the reads only."""
+
+    def calls(pages: int) -> tuple[int, int]:
+        sizes = replace(SMALL_SIZES, pack_target=1 << 20, pack_entries=4096)
+        tree = TreeReader(
+            repository, store(repository, {"mem": [(0, text_pages(pages, pages))]}, sizes=sizes)
+        )
+        counter = itertools.count()
+
+        def count_calls() -> None:
+            sys.setprofile(lambda *_: next(counter))
+
+        tree.restore_pages({"mem": BytesSink(pages * PAGE_SIZE)}, threads=1, worker_init=count_calls)
+        return next(counter), len(tree.chunks)
+
+    (few_calls, few), (many_calls, many) = calls(40), calls(4000)
+    assert many > few + 500 and many_calls - few_calls < (many - few) / 2
+
+
+def test_workers_are_initialised_and_not_more_than_the_cpus(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2})
     names: list[str] = []
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
     tree.restore_pages(
         {"mem": PageRecorder()},
-        threads=3,
+        threads=128,
         worker_init=lambda: names.append(threading.current_thread().name),
     )
     workers = [name for name in names if "fetch" not in name]
@@ -215,6 +231,7 @@ def test_a_pack_that_vanishes_while_it_is_read(repository: Repository, backend: 
 def test_chunks_in_no_index(repository: Repository, backend: MemoryBackend) -> None:
     ref = store(repository, {"mem": STREAM})
     backend.delete(backend.only("index/"))
+    backend.delete(backend.only("locations/"))
     sink = PageRecorder()
     with pytest.raises(ChunkMissingError, match=layout.manifest_name(ref.digest)) as error:
         TreeReader(repository, ref).restore_pages({"mem": sink}, threads=2)
@@ -293,23 +310,15 @@ class Refused(Exception):  # noqa: N818
     pass
 
 
-@pytest.mark.parametrize("verb", ["write", "zero"])
-def test_a_sink_that_fails_stops_the_pour(repository: Repository, verb: str) -> None:
-    class Failing(PageRecorder):
-        def write(self, pieces: Sequence[Piece]) -> None:
-            if verb == "write" and len(self.pages) > 100:
-                raise Refused(verb)
-            super().write(pieces)
-
-        def zero(self, start: int, nbytes: int) -> None:
-            if verb == "zero":
-                raise Refused(verb)
-            super().zero(start, nbytes)
-
+def test_a_write_that_fails_stops_the_restore(repository: Repository, tmp_path: Path) -> None:
     tree = TreeReader(repository, store(repository, {"mem": STREAM}))
-    before = set(threading.enumerate())
-    with pytest.raises(Refused, match=verb):
-        tree.restore_pages({"mem": Failing()}, threads=3)
+    before, start = set(threading.enumerate()), STREAM[0][0]
+    (tmp_path / "file").touch()
+    with (tmp_path / "file").open("rb") as read_only:
+        spans = spans_of(start + 100 * PAGE_SIZE, PAGE_SIZE, 77)
+        sink = PlainSink([Destination(spans, fd=read_only.fileno(), failure=Refused)])
+        with pytest.raises(Refused, match=r"77.*Bad file descriptor"):
+            tree.restore_pages({"mem": sink}, threads=3)
     assert set(threading.enumerate()) <= before
 
 
@@ -332,33 +341,3 @@ def test_a_stream_read_twice_gives_the_same(repository: Repository) -> None:
         sink = PageRecorder()
         tree.restore_pages({"mem": sink}, threads=2)
         assert sink.pages == pages_of(STREAM)
-
-
-@given(pieces(), st.randoms())
-def test_chunks_that_lie_together_are_one_piece(sparse: Pieces, random: Random) -> None:
-    wanted = [
-        (start + at, data[at : at + 4096]) for start, data in sparse for at in range(0, len(data), 4096)
-    ]
-    order = random.sample(range(len(wanted)), len(wanted))
-    shuffled = [wanted[number] for number in order]
-    assert joined(written(shuffled)) == joined(sparse)
-    assert written(wanted) == joined(sparse)
-
-
-def written(wanted: Pieces) -> Pieces:
-    """What a sink gets of chunks of a page that lie in memory in this order."""
-    data = memoryview(b"".join(page for _, page in wanted))
-    chunks = DecodedChunks(data, [(row, 4096 * row, 4096 * (row + 1)) for row in range(len(wanted))])
-    starts = np.array([start for start, _ in wanted], np.uint64)
-    deliveries = ChunkDestinations(np.arange(len(wanted) + 1), np.zeros(len(wanted), np.int64), starts)
-    return [(start, bytes(page)) for start, page in reader.plan_writes(chunks, deliveries).get(0, [])]
-
-
-def joined(sparse: Pieces) -> Pieces:
-    """Pieces that touch are one."""
-    found: Pieces = []
-    for start, data in sparse:
-        if found and found[-1][0] + len(found[-1][1]) == start:
-            start, data = found[-1][0], found.pop()[1] + data
-        found.append((start, data))
-    return found

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from storage_doubles import SMALL_CHUNKS, MemoryBackend, Pieces, pages_of, random_pages, store, text_pages
 from storage_strategies import pieces
+from stored_frames import record_decoded_ids
 
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ChunkDamagedError
-from cw_snapshot.storage.format.codec import Decompressor, FrameBatch
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.read.sequential import ReadAheadLimits, SequentialReader, plan_steps
@@ -70,21 +68,11 @@ def test_each_chunk_is_decompressed_once(repository: Repository, monkeypatch: py
     """Also one that several ranks have, while there is room for it."""
     stream = text_pages(150, 3)
     ref = store(repository, {f"rank-{n}": [(n << 40, stream)] for n in range(3)})
-    decompressed: Counter[bytes] = Counter()
-    real = Decompressor.decompress
-
-    def counting(self: Decompressor, frames: FrameBatch, chunks: memoryview) -> dict[int, str]:
-        ends = (frames.at + frames.stored).tolist()
-        decompressed.update(
-            bytes(frames.data[at:end]) for at, end in zip(frames.at.tolist(), ends, strict=True)
-        )
-        return real(self, frames, chunks)
-
-    monkeypatch.setattr(Decompressor, "decompress", counting)
+    decoded = record_decoded_ids(monkeypatch)
     tree = TreeReader(repository, ref)
     limits = ReadAheadLimits(step=20 * PAGE_SIZE, kept=150 * PAGE_SIZE)
     assert read_all(repository, tree, 32, limits) == [[(n << 40, stream)] for n in range(3)]
-    assert len(decompressed) > 10 and set(decompressed.values()) == {1}
+    assert len(decoded) == len(set(decoded)) > 10
 
 
 def test_a_damaged_chunk_is_never_given_away(repository: Repository, backend: MemoryBackend) -> None:

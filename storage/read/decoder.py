@@ -1,0 +1,106 @@
+"""Decrypting, decompressing, verifying and delivering many chunks in one native call (storage_c/decode.c),
+which does not hold the GIL.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import weakref
+from contextlib import nullcontext
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot.errors import InternalError
+from cw_snapshot.storage.encryption.cipher import KEY_SIZE, PackCipher
+from cw_snapshot.storage.format.native import LIBRARY, address, pack_secret
+from cw_snapshot.storage.pages import Bytes, page_buffer, round_up
+from cw_snapshot.storage.read.delivery import Delivery, NativeDelivery
+from cw_snapshot.storage.read.read_plan import ChunkTable
+
+
+class _NativeFrames(ctypes.Structure):
+    """`struct cw_frames` of storage_c/decode.c."""
+
+    _fields_ = (
+        ("data", ctypes.c_void_p),
+        *((name, ctypes.c_size_t) for name in ("size", "begin", "count", "row")),
+        *((name, ctypes.c_void_p) for name in ("offsets", "stored", "raw", "codecs", "ids")),
+        ("key", ctypes.c_char_p),
+        ("secret", ctypes.c_char_p),
+        ("room", ctypes.c_void_p),
+        ("longest", ctypes.c_size_t),
+    )
+
+
+_decode = LIBRARY.cw_decode
+_decode.restype = ctypes.c_long
+_decode.argtypes = [
+    ctypes.c_void_p,
+    ctypes.POINTER(_NativeFrames),
+    ctypes.c_void_p,
+    ctypes.POINTER(NativeDelivery),
+    ctypes.c_void_p,
+]
+LIBRARY.ZSTD_createDCtx.restype = ctypes.c_void_p
+LIBRARY.ZSTD_freeDCtx.argtypes = [ctypes.c_void_p]
+
+
+class ChunkDecoder:
+    """Decodes the chunks that `table` lists. One per thread.
+
+    :param key: the key of the hash that gives chunks their ids.
+    """
+
+    def __init__(self, table: ChunkTable, key: bytes) -> None:
+        if len(key) != KEY_SIZE:
+            raise InternalError(what=f"the key of chunk ids has {len(key)} bytes")
+        self._table = table
+        self._key = key
+        self._room = np.empty(0, np.uint8)
+        self._context = LIBRARY.ZSTD_createDCtx()
+        if not self._context:
+            raise MemoryError
+        # Not at exit, when a daemon thread may still be decoding.
+        weakref.finalize(self, LIBRARY.ZSTD_freeDCtx, self._context).atexit = False
+
+    def decode(
+        self,
+        rows: slice,
+        data: Bytes,
+        begin: int,
+        cipher: PackCipher,
+        *,
+        into: NDArray[np.uint8] | None = None,
+        delivery: Delivery | None = None,
+    ) -> dict[int, str]:
+        """Decode and verify the chunks in these rows of the table, and return by row what is wrong with those
+        that are damaged.
+
+        :param data: the bytes of their pack from the offset `begin` on.
+        :param into: where to leave the chunks, back to back. Damage never reaches beyond its own chunk.
+        :param delivery: gets each chunk that is intact. A write that fails raises its error.
+        """
+        table = self._table
+        offsets, stored, raw = (
+            np.ascontiguousarray(column[rows], np.uint32)
+            for column in (table.offset, table.stored, table.raw)
+        )
+        codecs = np.ascontiguousarray(table.codec[rows], np.uint8)
+        ids = np.ascontiguousarray(table.ids[rows], "<u8")
+        if into is not None and raw.sum(dtype=np.int64) > len(into):
+            raise InternalError(what="there is no room for the decoded chunks")
+        longest = round_up(int(np.maximum(stored, raw).max(initial=0)))
+        if len(self._room) < 3 * longest:
+            self._room = page_buffer(3 * longest)
+        frames = _NativeFrames(
+            *(address(data), len(data), begin, len(raw), rows.start),
+            *(column.ctypes.data for column in (offsets, stored, raw, codecs, ids)),
+            *(self._key, pack_secret(cipher), self._room.ctypes.data, len(self._room) // 3),
+        )
+        faults = (ctypes.c_char_p * len(raw))()
+        with delivery.native() if delivery else nullcontext() as state:
+            faulty = _decode(self._context, frames, None if into is None else into.ctypes.data, state, faults)
+        if faulty < 0:
+            raise MemoryError
+        return {rows.start + at: fault.decode() for at, fault in enumerate(faults) if fault} if faulty else {}

@@ -1,0 +1,96 @@
+"""Writing verified chunks to their destinations, in native code (storage_c/deliver.c)."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import accumulate
+
+import numpy as np
+from numpy.typing import NDArray
+
+from cw_snapshot._system.destinations import POLICY_WORDS, Destination
+from cw_snapshot.errors import InternalError
+from cw_snapshot.storage.format.native import LIBRARY
+from cw_snapshot.storage.read.read_plan import ChunkPlaces, ChunkTable
+
+
+class NativeDelivery(ctypes.Structure):
+    """The state of one native call's writes: `struct cw_delivery` of storage_c/deliver.h."""
+
+    _fields_ = (
+        ("plan", ctypes.c_void_p),
+        ("error", ctypes.c_uint64),
+        ("destination", ctypes.c_uint64),
+        ("target", ctypes.c_uint64),
+        ("adopted", ctypes.c_void_p),
+        ("own", ctypes.c_uint64 * (1 + POLICY_WORDS)),
+    )
+
+
+_deliver = LIBRARY.cw_deliver
+_deliver.restype = None
+_deliver.argtypes = [ctypes.POINTER(NativeDelivery), *2 * [ctypes.c_size_t], *2 * [ctypes.c_void_p]]
+
+
+class Delivery:
+    """Knows for each chunk of `table` where it must be written. Thread-safe.
+
+    :param places: where the chunks occur in some streams.
+    :param destinations: of each of these streams.
+    """
+
+    def __init__(
+        self, table: ChunkTable, places: ChunkPlaces, destinations: Sequence[Sequence[Destination]]
+    ) -> None:
+        self._raw = table.raw
+        self._bounds = places.bounds
+        self._destinations = [one for some in destinations for one in some]
+        self._arrays: list[object] = []
+        """All that the native plan points to."""
+        rows = [self._describe(one) for one in self._destinations]
+        firsts = [0, *accumulate(map(len, destinations))]
+        parts = (places.bounds, places.stream, places.start, firsts, rows)
+        self._plan = self._keep([self._keep(part) for part in parts])
+
+    def _describe(self, to: Destination) -> tuple[int, ...]:
+        """Return the fields of a `struct cw_destination`."""
+        if to.spans.shape[1:] != (3,) or len(to.policy) not in (0, 1 + POLICY_WORDS):
+            raise InternalError(what="a destination has malformed spans or a malformed policy")
+        starts, sizes = to.spans[:, 0], to.spans[:, 1]
+        if len(starts) > 1 and ((starts[1:] < starts[:-1]) | (starts[1:] - starts[:-1] < sizes[:-1])).any():
+            raise InternalError(what="the spans of a destination do not ascend")
+        policy = self._keep(np.array(to.policy, np.uint64)) if to.policy else 0
+        return self._keep(to.spans), len(to.spans), to.pid, to.fd, policy
+
+    def _keep(self, numbers: NDArray[np.int64] | NDArray[np.uint64] | Sequence[object]) -> int:
+        """Return the address of these numbers as an array of 64-bit words."""
+        array = np.ascontiguousarray(numbers, np.int64)
+        self._arrays.append(array)
+        return int(array.ctypes.data)
+
+    def bytes_of(self, rows: slice) -> int:
+        """Return how many bytes of the streams the chunks in these rows make up."""
+        uses = self._bounds[rows.start + 1 : rows.stop + 1] - self._bounds[rows]
+        return int(uses @ self._raw[rows])
+
+    @contextmanager
+    def native(self) -> Iterator[NativeDelivery]:
+        """Yield the state for one native call, and afterwards raise the error of a write that failed."""
+        state = NativeDelivery(self._plan)
+        yield state
+        if state.error:
+            error = OSError(state.error, os.strerror(state.error))
+            if failure := self._destinations[state.destination].failure:
+                raise failure(state.target, error) from error
+            raise error
+
+    def write(self, rows: slice, chunks: NDArray[np.uint8]) -> None:
+        """Write the verified chunks of these rows, which lie back to back in `chunks`."""
+        sizes = np.ascontiguousarray(self._raw[rows], np.uint32)
+        if sizes.sum(dtype=np.int64) > len(chunks):
+            raise InternalError(what="decoded chunks are not where they should be")
+        with self.native() as state:
+            _deliver(state, rows.start, len(sizes), sizes.ctypes.data, chunks.ctypes.data)
