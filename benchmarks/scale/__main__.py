@@ -19,6 +19,8 @@ PARTS: tuple[str, ...] = (
     "large_ranks",
     "locations",
     "take_pages",
+    "maintenance",
+    "watching",
 )
 """The modules of this folder that have a function `measure(quick)`, which returns costs and rows."""
 
