@@ -229,13 +229,7 @@ def test_the_job_does_not_grow_and_the_arena_does(engine: Engine, gpu_job: None)
 
 
 CALLS = ("lock", "checkpoint", "copy-out", "complete-out", "restore", "copy-in", "complete-in", "unlock")
-VICTIMS = (
-    ("command",),
-    ("cw-gpu",),
-    ("command", "cw-gpu"),
-    ("command", "cw-gpu", "cw-guard"),
-    ("cw-arena-guard",),
-)
+VICTIMS = (("command",), ("cw-gpu",), ("command", "cw-gpu"), ("cw-arena-guard",))
 DECISIVE = {("copy-out", VICTIMS[2]), ("restore", VICTIMS[2]), ("copy-in", VICTIMS[1])}
 
 
@@ -246,7 +240,6 @@ DECISIVE = {("copy-out", VICTIMS[2]), ("restore", VICTIMS[2]), ("copy-in", VICTI
             *row, id=f"{row[0]}-{'+'.join(row[1])}", marks=() if row in DECISIVE else pytest.mark.slow
         )
         for row in ((call, victims) for call in CALLS for victims in VICTIMS)
-        if row in DECISIVE or "cw-guard" not in row[1]
     ],
 )
 def test_whoever_is_killed_the_job_goes_on(gpus: Arenas, call: str, victims: tuple[str, ...]) -> None:
