@@ -103,7 +103,7 @@ class Work(GpuTakeParticipant):
         limits = deadlines.take_limits(deadlines.DeadlineInputs(1, 0), timedelta(seconds=60), stop=False)
         name = f"gpus-{self._root}"
         self._node = Take(tree.find(self._root), criu=find_criu(), name=name, limits=limits)
-        return {}
+        return {"record": None}
 
     def _pages(self) -> dict[str, Any]:
         return {}
