@@ -21,6 +21,7 @@ PARTS: tuple[str, ...] = (
     "take_pages",
     "maintenance",
     "watching",
+    "gpu_pause",
 )
 """The modules of this folder that have a function `measure(quick)`, which returns costs and rows."""
 
