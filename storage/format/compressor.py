@@ -3,7 +3,8 @@
 Tensors are stored as byte planes: the n-th bytes of all numbers lie together, as plane n. The floating-point
 numbers of a tensor have similar exponents and random fractions. While these bytes are interleaved, a
 compressor gains little. The plane of the highest bytes, which hold the exponents, shrinks to less than half.
-The other planes are stored uncompressed, so a take and a restore only copy most bytes of a tensor.
+The other planes are stored uncompressed unless many numbers are zero, so a take and a restore only copy most
+bytes of a tensor.
 
 A chunk of numbers of 2 or 4 bytes is stored as:
 

@@ -9,7 +9,7 @@
 #define PAGES 48
 
 static const uint8_t secret[CW_SECRET_SIZE] = { 7 };
-static size_t codecs_seen[4];
+static size_t codecs_seen[4], lower_planes_compressed;
 
 static void make_page(uint8_t *page, int kind)
 {
@@ -18,6 +18,8 @@ static void make_page(uint8_t *page, int kind)
 
 		page[i] = (uint8_t)(kind == 0 ? 0 : kind == 1 ? "some text "[i % 10] : exponent ? 60 + rand() % 8 : rand());
 	}
+	if (kind >= 3 && rand() % 2)
+		memset(page + rand() % 2 * 512, 0, (size_t)rand() % 512);
 	if (kind == 0 && rand() % 4 == 0)
 		page[rand() % PAGE] = 1;
 }
@@ -27,11 +29,20 @@ static void check_frame(const uint8_t *frame, const struct cw_entry *entry)
 {
 	uint8_t *chunk = malloc(entry->raw), *planes = malloc(entry->raw), id[CW_ID_SIZE];
 	size_t width = width_of(entry->codec), count = entry->raw / width, head = width > 1 ? 4 * width : 0;
-	size_t plain = entry->codec == RAW ? entry->raw : entry->raw - count;
 
-	memcpy(planes, frame + head, plain);
-	if (entry->codec != RAW)
-		assert(ZSTD_decompress(planes + plain, count, frame + head + plain, entry->stored - head - plain) == count);
+	for (size_t i = 0; i < width; i++) {
+		uint32_t length = entry->stored;
+
+		if (width > 1)
+			memcpy(&length, frame + 4 * i, 4);
+		if (length == count)
+			memcpy(planes + i * count, frame + head, count);
+		else
+			assert(ZSTD_decompress(planes + i * count, count, frame + head, length) == count);
+		lower_planes_compressed += i + 1 < width && length < count;
+		head += length;
+	}
+	assert(head == entry->stored);
 	for (size_t i = 0; i < entry->raw; i++)
 		chunk[i] = planes[i % width * count + i / width];
 	cw_chunk_id(secret, chunk, entry->raw, id);
@@ -93,5 +104,6 @@ int main(void)
 		cw_encoder_free(encoder);
 	}
 	assert(codecs_seen[RAW] && codecs_seen[ZSTD] && codecs_seen[PLANES_2] && codecs_seen[PLANES_4]);
+	assert(lower_planes_compressed);
 	return 0;
 }

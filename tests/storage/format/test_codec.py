@@ -60,6 +60,14 @@ def test_numbers_are_stored_by_planes(kind: str, codec: Codec, most: float) -> N
     assert stored_share(data, CompressionEffort.LEAST) == (Codec.RAW, 1)
 
 
+def test_rows_of_zeros_shrink_in_every_plane() -> None:
+    rows = np.frombuffer(numbers("<f4"), "<f4").reshape(16, -1).copy()
+    rows[:4] = 0
+    codec, share = stored_share(rows.tobytes())
+    assert codec is Codec.PLANES_4
+    assert share < 0.66
+
+
 def test_addresses_are_no_numbers() -> None:
     """Tables of pointers have random low bytes and equal high ones, and shrink more as a whole."""
     table = np.random.default_rng(0).integers(0, 1 << 20, 1 << 14) * 16 + 0x7F12_0000_0000
