@@ -85,7 +85,7 @@ def two_snapshots(report: Report, images: Images, scratch: Path, rounds: int) ->
 
     sizes("bytes_vs_restic", "auto", "restic", 0.92)
     sizes("bytes_vs_restic_small", "small", "restic", 0.85)
-    times("time_vs_restic", storing, "restic", 0.4)
+    times("time_vs_restic", storing, "restic", 0.25)
     times("restore_vs_restic", restoring, "restic", 0.4)
     sizes("bytes_vs_borg", "auto", "borg", None)
     times("time_vs_borg", storing, "borg", None)

@@ -8,10 +8,9 @@
 #include "chunk_id.h"
 #include "cipher.h"
 #include "deliver.h"
+#include "entry.h"
 #include "export.h"
 #include "planes.h"
-
-enum codec { RAW, ZSTD, PLANES_2, PLANES_4 };
 
 static const char *unzip(ZSTD_DCtx *context, const uint8_t *frame, size_t stored, uint8_t *target, size_t size)
 {

@@ -92,6 +92,8 @@ class ProcessPages:
     :param release: called when no more pages will be read from `pid`.
     """
 
+    reads_in_any_order = True
+
     def __init__(
         self,
         pid: int,
