@@ -152,7 +152,7 @@ async def main() -> None:
     while await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline):
         print(json.dumps([agents.messages, agents.nbytes]), flush=True)
         agents.messages = agents.nbytes = 0
-    os._exit(0)  # gRPC's own shutdown races with the event loop, and prints errors
+    await server.stop(None)
 
 
 if __name__ == "__main__":

@@ -15,8 +15,10 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from multiprocessing import get_context
 from pathlib import Path
+from statistics import median_low
 from typing import Any
 
+import grpc
 import numpy as np
 
 from benchmarks.barrier import agents
@@ -33,6 +35,7 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest
+from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.settings import Settings
@@ -141,16 +144,22 @@ def _first_tree(chunks: int, others: ProcessPoolExecutor) -> Cost:
 
 
 def _cheapest(rounds: Sequence[dict[str, Cost]]) -> dict[str, Cost]:
-    """Return each command's least time and memory; other work on the machine only adds to them."""
+    """Return each command's least time, which other work only adds to, and its median memory."""
     found = {}
     for command in rounds[0]:
         costs = [one[command] for one in rounds]
         fastest = min(costs, key=lambda cost: cost.cpu)
-        found[command] = replace(fastest, memory=min(cost.memory for cost in costs))
+        found[command] = replace(fastest, memory=median_low(cost.memory for cost in costs))
     return found
 
 
+async def _keep_grpc_running() -> None:
+    """Otherwise it shuts down when `measured` collects the last channel, which races with its event loop."""
+    grpc.aio.init_grpc_aio()  # type: ignore[attr-defined, unused-ignore]
+
+
 def measure(quick: bool) -> list[Cost | Row]:
+    wait_for(_keep_grpc_running())
     nodes, claims, rounds, reports = (4, 10_000, 1, 200) if quick else (32, 100_000, 3, 100)
     with (
         tempfile.TemporaryDirectory(prefix="cw-bench-") as made,
