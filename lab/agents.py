@@ -26,9 +26,10 @@ _INHERITED_SETTINGS = (
     "CW_SNAPSHOT_LIBCUDA",
     "CW_SNAPSHOT_LIBNVML",
     "CW_SNAPSHOT_CACHE_SIZE",
+    "CW_SNAPSHOT_PAGE_WORKER_SIZE",
 )
 """The environment variables that a lab's agents inherit from their caller: which criu and GPU driver to use,
-and the size of their caches.
+the size of their caches, and which ranks get a page worker.
 """
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 

@@ -194,6 +194,7 @@ def _restore_here(
     commit: Commit, repository: Repository, settings: Settings, progress: ProgressSink
 ) -> list[str]:
     set_up_loopback(_addresses(open_tree(repository, commit.nodes[0].ref).metadata["sockets"]))
+    settings = replace(settings, page_worker_size=0)  # only our own threads can reach the store
     return restore_despite_changed_files(
         commit, LocalExecutor(JobRecords(settings.state_dir), settings), repository, progress
     )

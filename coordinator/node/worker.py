@@ -319,9 +319,14 @@ def participant_of(
         behind = cache(lambda: WriteBehindBackend(begin.repository, entry, uploads))
         context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif told := begin.restore.whereabouts:
-        near = NearestFirstBackend(begin.repository, CacheLocations(**json.loads(told)), worker.node, own)
+        where = CacheLocations(**json.loads(told))
+        open_caches = partial(NearestFirstBackend, begin.repository, where, worker.node, own)
+        near = open_caches()
         context = replace(
-            context, repository=partial(Repository.open, near, keys), source_bytes=near.source_bytes
+            context,
+            repository=partial(Repository.open, near, keys),
+            open_caches=open_caches,
+            source_bytes=near.source_bytes,
         )
     return participant_for(request, context)
 

@@ -100,15 +100,23 @@ def load_metadata(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]
 class TreeReader:
     """Reads the stored files and process memories (streams) of one tree from a snapshot."""
 
-    def __init__(self, repository: Repository, ref: ManifestRef, *, index: ChunkIndex | None = None) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        ref: ManifestRef,
+        *,
+        index: ChunkIndex | None = None,
+        manifest: Manifest | None = None,
+    ) -> None:
         """Load and check the manifest.
 
         :param index: where chunks are; if None, the tree's packs are looked for when they are first needed.
+        :param manifest: what to read instead of the stored manifest (`tree_parts.py`).
         """
         self._repository = repository
         self._ref = ref
         self._name = layout.manifest_name(ref.digest)
-        self._manifest = load_manifest(repository, ref)
+        self._manifest = manifest or load_manifest(repository, ref)
         self._index = index
         self._whole: ChunkIndex | None = None
         self._index_lock = threading.RLock()

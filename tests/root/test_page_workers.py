@@ -73,16 +73,16 @@ def both_go_on(engine: Engine) -> None:
     assert set(engine.log("job")) == {"0", "1"}
 
 
-def two_workers(command: subprocess.Popen[bytes]) -> list[int]:
-    def found() -> list[int]:
-        assert command.poll() is None, command.communicate()
-        with suppress(OSError, procfs.ProcessGoneError):
-            pids = [member.pid for member in tree.find(command.pid).members]
-            workers = [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "cw-pages\n"]
-            return workers if len(workers) == 2 else []
-        return []
+def workers_of(command: subprocess.Popen[bytes]) -> list[int]:
+    assert command.poll() is None, command.communicate()
+    with suppress(OSError, procfs.ProcessGoneError):
+        pids = [member.pid for member in tree.find(command.pid).members]
+        return [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "cw-pages\n"]
+    return []
 
-    return eventually("two workers run", found)
+
+def two_workers(command: subprocess.Popen[bytes]) -> list[int]:
+    return eventually("two workers run", lambda: found if len(found := workers_of(command)) == 2 else None)
 
 
 @pytest.mark.quick("page-workers")
@@ -109,6 +109,29 @@ def test_a_worker_that_dies_loses_only_the_snapshot(engine: Engine, store: SlowS
     engine.stop("job")
     engine.restore("latest:job")
     both_go_on(engine)
+    engine.assert_clean()
+
+
+def test_a_worker_that_dies_fails_the_restore_before_a_task_runs(
+    engine: Engine, store: SlowStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine.take("job")
+    engine.stop("job")
+    lines, killed = engine.log("job"), []
+    restoring = engine.start("restore", "latest:job", "--json", stdout=subprocess.PIPE)
+
+    def kill_a_worker(_: bytes) -> None:
+        """No worker can finish without a request to the store."""
+        if not killed and (workers := workers_of(restoring)):
+            killed.append(workers[0])
+            os.kill(workers[0], signal.SIGKILL)
+
+    monkeypatch.setattr(store, "before", kill_a_worker)
+    printed = restoring.stdout.read().decode()
+    monkeypatch.undo()
+    assert restoring.wait() == ExitCode.ABORTED and f"(pid {killed[0]}) was killed" in printed
+    restoring.stdout.close()
+    assert engine.running() == [] and engine.log("job") == lines
     engine.assert_clean()
 
 

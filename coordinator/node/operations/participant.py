@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, Quie
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.interfaces import ChunkBroker
 
@@ -57,6 +58,8 @@ class OperationContext:
     """For a take into this node's cache: returns the storage backend that writes to the cache, and uploads to
     the store in the background.
     """
+    open_caches: Callable[[], Backend] | None = None
+    """For a restore from the agents' caches: opens another backend for them. It can be pickled."""
     source_bytes: Mapping[str, int] | None = None
     """For a restore from the agents' caches: the bytes of snapshot data read so far, keyed by where they came
     from (a cache, or the store).

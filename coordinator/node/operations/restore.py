@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.operations.container_limits import ContainerLimits
 from cw_snapshot.coordinator.node.operations.participant import OperationContext, Participant
+from cw_snapshot.coordinator.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
@@ -67,7 +68,7 @@ _MEMORY_PARTS = 4
 quarter.
 """
 _MOST_PREFETCHED = 4 << 30
-"""The most bytes of prefetched pages, unless the setting `limit_memory` says otherwise."""
+"""The most bytes of prefetched pages, and again for page workers, unless `limit_memory` is set."""
 
 
 class RestoredTreeEndedError(CwError):
@@ -101,6 +102,7 @@ class RestoreParticipant(Participant):
         self._record = request.record
         self._node: TreeRestore | None = None
         self._reader: TreeReader | None = None
+        self._parallel: ParallelRestore | None = None
         self._prefetcher: Prefetcher | None = None
         self._own: Path | None = None
         self._saved: JobRecord | None = None
@@ -146,7 +148,8 @@ class RestoreParticipant(Participant):
 
     def _plan(self) -> RestorePlanResult:
         request, new = self._request, self._request.addresses
-        reader = open_tree(self._context.repository(), request.manifest)
+        repository = self._context.repository()
+        reader = open_tree(repository, request.manifest)
         if request.plan_only:
             log = Path(self._record.get("log", os.devnull))
             status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
@@ -184,8 +187,13 @@ class RestoreParticipant(Participant):
             addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
         )
         self._node, self._reader = node, reader
+        room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
+        memory = min(room, self._settings.limit_memory or _MOST_PREFETCHED)
+        self._parallel = ParallelRestore(
+            repository, reader, request.manifest, self._settings, memory, self._context.open_caches
+        )
         if not request.plan_only and self._settings.threads > 1:
-            self._start_prefetch(reader)
+            self._start_prefetch(reader, self._parallel, memory)
         findings, decisions = node.plan(request.files, request.redirect_to)
         volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
         findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
@@ -201,15 +209,14 @@ class RestoreParticipant(Participant):
             "files": [d.to_json() for d in decisions if d.act is not FileAction.USE],
         }
 
-    def _start_prefetch(self, reader: TreeReader) -> None:
+    def _start_prefetch(self, reader: TreeReader, parallel: ParallelRestore, memory: int) -> None:
         """Start fetching and decompressing the snapshot's pages in background threads. This uses cores that
         would be idle while the restore checks files and criu rebuilds the skeleton.
         """
-        room = min(group.headroom for group in cgroups.memory_of([os.getpid()])) // _MEMORY_PARTS
         self._prefetcher = reader.prefetch(
-            [name for name in reader.streams if name.startswith("pages/")],
+            [name for name in reader.streams if name.startswith("pages/") and not parallel.is_large(name)],
             threads=self._settings.threads - 1,
-            memory=min(room, self._settings.limit_memory or _MOST_PREFETCHED),
+            memory=memory,
         )
 
     def _fetch(self) -> None:
@@ -254,7 +261,8 @@ class RestoreParticipant(Participant):
         self.stopped_since = time.monotonic()
 
     def _pages(self) -> RestorePagesResult:
-        node, reader = self._restoring
+        node, _ = self._restoring
+        assert self._parallel is not None
         node.unlock()  # every tree has its sockets
         written = 0
 
@@ -263,16 +271,17 @@ class RestoreParticipant(Participant):
             written = total
             self._context.progress(done, total)
 
-        reader.restore_pages(
-            node.sinks(), threads=self._settings.threads, progress=progress, prefetcher=self._prefetcher
-        )
+        self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
         node.fill()
         if self._guarding:
             self._guarding.confirm()
         self.stopped_since = time.monotonic()  # time spent writing pages does not count
         result: RestorePagesResult = {"poured_bytes": written}
         if self._context.source_bytes:
-            result["source_bytes"] = dict(self._context.source_bytes)
+            more = self._parallel.source_bytes
+            result["source_bytes"] = {
+                kind: own + more[kind] for kind, own in self._context.source_bytes.items()
+            }
         return result
 
     def _go(self) -> RestoreGoResult:

@@ -19,9 +19,9 @@ from cw_snapshot.coordinator.node.operations.take_predictor import TakePredictor
 from cw_snapshot.coordinator.node.operations.take_report import TreeTakeReport
 from cw_snapshot.coordinator.node.operations.upload import (
     TreeUpload,
-    default_memory,
     store_space_findings,
     tree_writer,
+    writer_memory,
 )
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -162,7 +162,7 @@ class TakeParticipant(Participant):
             facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
         )
         facts = self._count_gpus(node, facts)
-        self._budget = ShadowBudget(tree, facts, self._settings.limit_memory or default_memory())
+        self._budget = ShadowBudget(tree, facts, writer_memory(self._settings))
         findings += self._budget.findings(goes_on=not request.stop)
         facts = replace(facts, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
         predicted = predictor.predict(facts, spent)
