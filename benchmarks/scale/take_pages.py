@@ -28,7 +28,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.cipher import PackCipher
 from cw_snapshot.storage.encryption.keys import KeyFile
 from cw_snapshot.storage.format import native
-from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.format.chunker import MAX_NEW_AVERAGE, ChunkerParams, new_chunker
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.write.broker import LocalBroker
@@ -51,8 +51,12 @@ def tensors(count: int) -> Memory:
     return memory
 
 
-def take(name: str, memory: Memory, backend: Backend, threads: int = THREADS) -> Cost:
-    repository = Repository.init(backend, keys=[KeyFile(bytes(range(32)), "benchmark")])
+def take(
+    name: str, memory: Memory, backend: Backend, threads: int = THREADS, chunk: int | None = None
+) -> Cost:
+    repository = Repository.init(
+        backend, chunker=new_chunker(chunk), keys=[KeyFile(bytes(range(32)), "benchmark")]
+    )
     pages = ProcessPages(os.getpid(), [(memory.ctypes.data, memory.ctypes.data + len(memory))])
     with (
         measured(name, "GB", len(memory) / 1e9) as cost,
@@ -98,20 +102,21 @@ def _compiled() -> ctypes.CDLL:
 def measure(quick: bool) -> list[Cost | Row]:
     library, large = _compiled(), tensors(120 if quick else 300)
 
-    def to_directory(name: str, memory: Memory) -> Cost:
+    def to_directory(name: str, memory: Memory, chunk: int | None = None) -> Cost:
         with tempfile.TemporaryDirectory(dir="/dev/shm", prefix="cw-bench-") as folder:
-            return take(name, memory, open_backend(Path(folder), create=True))
+            return take(name, memory, open_backend(Path(folder), create=True), chunk=chunk)
 
     ways: dict[str, Callable[[str, Memory], Cost]] = {
         "take, discarded": lambda name, memory: take(name, memory, NullStore()),
         "take, discarded, 128 threads": lambda name, memory: take(name, memory, NullStore(), MANY_THREADS),
         "take, directory": to_directory,
+        "take, directory, chunks of a large rank": partial(to_directory, chunk=MAX_NEW_AVERAGE),
         "take in C alone, discarded": partial(take_in_c, library=library, folder=None),
         "take in C alone, directory": partial(take_in_c, library=library, folder=Path("/dev/shm")),
     }
     small = [way(name, large[: len(large) // 10]) for name, way in ways.items()]
     rounds = [[way(name, large) for name, way in ways.items()] for _ in range(1 if quick else 3)]
-    discarded, many, directory, in_c, in_c_to_files = zip(*rounds, strict=True)
+    discarded, many, directory, large_chunks, in_c, in_c_to_files = zip(*rounds, strict=True)
 
     def cpu(name: str, ours: tuple[Cost, ...], theirs: tuple[Cost, ...], peer: str) -> Row:
         mine, others = ([cost.cpu / cost.count for cost in costs] for costs in (ours, theirs))
@@ -126,6 +131,7 @@ def measure(quick: bool) -> list[Cost | Row]:
         *rounds[-1],
         gil("take_gil_discarded", discarded),
         gil("take_gil_directory", directory),
+        gil("take_gil_directory_large_chunks", large_chunks),
         cpu("take_cpu_discarded", discarded, in_c, "C alone"),
         cpu("take_cpu_directory", directory, in_c_to_files, "C alone, with write(2)"),
         cpu("take_cpu_128_threads", many, discarded, "2 threads"),
