@@ -299,14 +299,11 @@ class Verification:
 
         def read(task: PackRead) -> None:
             nbytes, lost = 0, True
-            left = set(range(task.first, task.last))
+            left = list(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:
-                for row, chunk in ChunkFetcher(backend, index, table, key, cipher).chunks(
-                    task, damaged.append
-                ):
-                    left.remove(row)
-                    nbytes += len(chunk)
+                left = ChunkFetcher(backend, index, table, key, cipher).verify(task, damaged.append)
+                nbytes = int(table.raw[task.rows].sum(dtype=np.int64) - table.raw[left].sum(dtype=np.int64))
             except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
                 self.report(problem)
                 lost = is_loss(problem)
@@ -317,7 +314,7 @@ class Verification:
                 self.chunks_read += task.last - task.first - len(left)
                 self.bytes_read += nbytes
                 if left:
-                    self.unreadable.add(packs[task.pack], table.number[list(left)])
+                    self.unreadable.add(packs[task.pack], table.number[left])
                 if left and lost:
                     self.lost_chunks.add(packs[task.pack], table.number[list(left)])
             self._meter.add(nbytes)
