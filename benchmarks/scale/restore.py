@@ -25,7 +25,7 @@ from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.writer import TreeWriter
 
 GIL_GOAL, THREADS_GOAL, LIMIT_GOAL = 0.1, 1.2, 1.2
-MEMORY_GOAL = 64
+MEMORY_GOAL = 128
 """Megabytes on two threads, however large the rank: six reads, and the threads' buffers."""
 _BLOCK = 4 << 20
 
@@ -66,8 +66,8 @@ def _restore(name: str, repository: Repository, ref: ManifestRef, size: int, thr
 def _limit(repository: Repository, ref: ManifestRef, size: int) -> float:
     """Return the processor seconds outside Python for decoding the rank and for filling as many new pages."""
     with new_memory(size) as (memory, start), measured("", "GB", size / 1e9) as cost:
-        TreeReader(repository, ref).restore_pages({"pages": PlainSink()}, threads=1)
-        fill(memory, start, size, 1)
+        TreeReader(repository, ref).restore_pages({"pages": PlainSink()}, threads=2)
+        fill(memory, start, size, 2)
     return cost.cpu - cost.gil
 
 

@@ -108,6 +108,11 @@ class DirectoryBackend(Backend):
     def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
         return self._get(name, offset, len(buffer), buffer)
 
+    @property
+    def read_size(self) -> int:
+        """With less, opening the file safely and deriving its key hold the GIL for over 0.1 s per GB."""
+        return 16 << 20
+
     def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
         with self._translating_errors(name), self._opened(name) as descriptor:
             size = os.fstat(descriptor).st_size
