@@ -32,6 +32,7 @@ from cw_snapshot.storage.format.chunker import MAX_NEW_AVERAGE, ChunkerParams, n
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.stream_writer import WriterSizes
 from cw_snapshot.storage.write.writer import TreeWriter
 
 THREADS, MANY_THREADS = 2, 128
@@ -68,15 +69,22 @@ def take(
     return cost
 
 
-def take_in_c(name: str, memory: Memory, library: ctypes.CDLL, folder: Path | None) -> Cost:
-    """The same work in as many threads, each with a part of its own; into files of `folder`, if given."""
+def take_in_c(
+    name: str, memory: Memory, library: ctypes.CDLL, folder: Path | None, batches: bool = False
+) -> Cost:
+    """The same work in as many threads, each with a part of its own; into files of `folder`, if given.
+
+    :param batches: use batches and packs of a take's sizes, which don't fit into the CPU's cache. A take
+        needs them: it claims many chunks at once, and uploads whole packs.
+    """
     secret = native.pack_secret(PackCipher(bytes(32), bytes(32)))
     size, chunk = len(memory) // THREADS, ChunkerParams().average
+    sizes = (chunk, WriterSizes().read_unit // chunk, WriterSizes().pack_target) if batches else (chunk, 1, 0)
 
     def work(part: int) -> None:
         with Path("/proc/self/mem").open("rb") as source, tempfile.TemporaryFile(dir=folder) as output:
             place = ctypes.c_uint64(memory.ctypes.data + part * size), ctypes.c_uint64(size)
-            if not library.take(source.fileno(), *place, chunk, secret, output.fileno() if folder else -1):
+            if not library.take(source.fileno(), *place, *sizes, secret, output.fileno() if folder else -1):
                 raise RuntimeError("the loop in C failed")
             kept.append(os.dup(output.fileno()))  # deleting is no part of a take
 
@@ -113,10 +121,11 @@ def measure(quick: bool) -> list[Cost | Row]:
         "take, directory, chunks of a large rank": partial(to_directory, chunk=MAX_NEW_AVERAGE),
         "take in C alone, discarded": partial(take_in_c, library=library, folder=None),
         "take in C alone, directory": partial(take_in_c, library=library, folder=Path("/dev/shm")),
+        "take in C alone, in batches": partial(take_in_c, library=library, folder=None, batches=True),
     }
     small = [way(name, large[: len(large) // 10]) for name, way in ways.items()]
     rounds = [[way(name, large) for name, way in ways.items()] for _ in range(1 if quick else 3)]
-    discarded, many, directory, large_chunks, in_c, in_c_to_files = zip(*rounds, strict=True)
+    discarded, many, directory, large_chunks, in_c, in_c_to_files, in_c_batches = zip(*rounds, strict=True)
 
     def cpu(name: str, ours: tuple[Cost, ...], theirs: tuple[Cost, ...], peer: str) -> Row:
         mine, others = ([cost.cpu / cost.count for cost in costs] for costs in (ours, theirs))
@@ -133,6 +142,7 @@ def measure(quick: bool) -> list[Cost | Row]:
         gil("take_gil_directory", directory),
         gil("take_gil_directory_large_chunks", large_chunks),
         cpu("take_cpu_discarded", discarded, in_c, "C alone"),
+        cpu("take_cpu_same_buffers", discarded, in_c_batches, "C alone, in batches"),
         cpu("take_cpu_directory", directory, in_c_to_files, "C alone, with write(2)"),
         cpu("take_cpu_128_threads", many, discarded, "2 threads"),
     ]
