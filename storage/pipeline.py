@@ -128,6 +128,11 @@ class WorkQueue(Generic[T]):
         """Whether the queue holds no item now."""
         return not self._items
 
+    @property
+    def awaited(self) -> bool:
+        """Whether a reader is waiting for an item now."""
+        return bool(self._idle)
+
     def close(self) -> None:
         """Accept no more items: readers finish when the queue is empty."""
         with self._monitor.changed:
@@ -307,6 +312,7 @@ def run_with_prefetch(
     name: str,
     fetchers: int,
     threads: int,
+    most_fetchers: int = 0,
     worker_init: Callable[[], None] | None = None,
 ) -> None:
     """Process `items` in two stages: `fetchers` threads call `fetch` on each item, in order, and `threads`
@@ -314,16 +320,32 @@ def run_with_prefetch(
 
     Waiting for the store and computing thus overlap. To bound memory, there are never more fetched results
     than threads in both stages together.
+
+    :param most_fetchers: up to this number, one more fetcher starts whenever a result had to be waited for.
     """
+    wanted = WorkQueue(monitor, items)
+    wanted.close()
     fetched: WorkQueue[U] = WorkQueue(monitor)
+    pools: list[WorkerPool[T]] = []
     room = BufferPool(monitor, object, fetchers + threads)
     left = len(items)
 
+    def start_fetchers(count: int) -> None:
+        named = f"{name}-fetch"
+        pools.append(
+            WorkerPool(monitor, wanted, lambda: bring, name=named, threads=count, worker_init=worker_init)
+        )
+
     def bring(item: T) -> None:
-        nonlocal left
+        nonlocal left, fetchers
         room.take()
-        fetched.put(fetch(item))
+        result = fetch(item)
         with monitor.changed:
+            if fetchers < most_fetchers and fetched.awaited and not wanted.empty:
+                fetchers += 1
+                room.resize(fetchers + threads)
+                start_fetchers(1)
+            fetched.put(result)
             left -= 1
             if not left:
                 fetched.close()
@@ -341,19 +363,14 @@ def run_with_prefetch(
         return
     workers = WorkerPool(monitor, fetched, working, name=name, threads=threads, worker_init=worker_init)
     try:
-        run_workers(
-            monitor,
-            items,
-            lambda: bring,
-            name=f"{name}-fetch",
-            threads=min(fetchers, left),
-            worker_init=worker_init,
-        )
         with monitor.reporting():
+            start_fetchers(min(fetchers, left))
             workers.join()
             monitor.check()
     finally:
         workers.join()
+        for pool in pools:  # a fetcher adds a pool only before it ends
+            pool.join()
 
 
 def _summary(error: BaseException) -> str:

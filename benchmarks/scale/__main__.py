@@ -14,6 +14,7 @@ from cw_snapshot.cli.base.tables import print_table
 PARTS: tuple[str, ...] = (
     "restore",
     "caches",
+    "s3",
     "coordinator",
     "busy_job",
     "large_ranks",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from benchmarks.scale.costs import Cost, growth, measured
 from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.cache.peers import CacheServer
 from cw_snapshot.coordinator.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.node.cache_service import copy_object
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.index import ChunkIndex
 from tests.coordinator.cache.simulated import SimulatedNodes
@@ -48,8 +50,9 @@ def _copies(folder: Path, packs: int) -> Cost:
             closing(NearestFirstBackend(str(folder / "no-store"), where)) as near,
             measured("copy between two caches", "GB", packs * _PACK / 1e9) as cost,
         ):
+            kept = threading.local()
             for _ in range(packs):
-                target.put(name, near.get_range(name))
+                copy_object(near, target, kept, name, _PACK)
     cost.requests = packs
     return cost
 

@@ -15,8 +15,6 @@ import struct
 from contextlib import suppress
 from datetime import timedelta
 
-import numpy as np
-
 from cw_snapshot.coordinator.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
@@ -53,7 +51,7 @@ class CacheServer:
 
     def _serve(self, link: socket.socket) -> None:
         with suppress(ValueError, struct.error, CwError):
-            version, padded = _HELLO.unpack(_receive(link, _HELLO.size))
+            version, padded = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
             if version != _VERSION:
                 return
             job = padded.rstrip(b"\0").decode()
@@ -75,9 +73,9 @@ class CacheServer:
         sealed.send(_MISSING, b"")
 
 
-def _receive(link: socket.socket, length: int) -> memoryview:
-    data, at = np.empty(length, np.uint8).data, 0
-    while at < length:
+def _receive(link: socket.socket, data: memoryview) -> memoryview:
+    at = 0
+    while at < len(data):
         if not (got := link.recv_into(data[at:], 0, socket.MSG_WAITALL)):
             raise ConnectionError("the other end has closed it")
         at += got
@@ -96,16 +94,16 @@ class CachePeer:
         self.failed = False
         """Whether the last request got no answer."""
 
-    def read(self, name: str, offset: int, length: int) -> memoryview:
-        """Read a byte range of a cached object.
+    def read(self, name: str, offset: int, buffer: memoryview) -> memoryview:
+        """Fill `buffer` with the bytes of a cached object from `offset` on, and return it.
 
         :raises OSError: the node does not answer, or lacks these bytes.
         """
         link = None
         try:
             link, sealed = self._connection()
-            sealed.send(_READ, _RANGE.pack(offset, length) + name.encode())
-            data = _receive(link, length) if sealed.receive()[0] == _HERE else None
+            sealed.send(_READ, _RANGE.pack(offset, len(buffer)) + name.encode())
+            data = _receive(link, buffer) if sealed.receive()[0] == _HERE else None
         except OSError as error:
             self.failed = True
             if link:

@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.cache.peers import CachePeer
 from cw_snapshot.coordinator.cache.shares import HeldShare, listing_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import Backend, StoredObject
+from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend, StoredObject
 from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.pages import Bytes
 
@@ -133,17 +133,29 @@ class NearestFirstBackend(ForwardingBackend):
         return (StoredObject(name, size, 0) for name, size in sizes.items() if name.startswith(prefix))
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        return self._get(name, offset, length, None)
+
+    def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
+        return self._get(name, offset, len(buffer), buffer)
+
+    @property
+    def read_size(self) -> int:
+        return WHOLE_PACK
+
+    def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
         if name in self._small:
             return self._small[name][offset:][:length]
         error: CwError = ObjectMissingError(name=name, store="the caches")
         evidence = []
         for source in self._only or self._sources(name):
             try:
-                if source == _STORE:
+                if source == _STORE and buffer:
+                    kind, data = "store", self._store().get_range_into(name, offset, buffer)
+                elif source == _STORE:
                     kind, data = "store", super().get_range(name, offset, length)
                 else:
                     kind = "cache" if source == self._node else "peers"
-                    data = self._cached(source, name, offset, length)
+                    data = self._cached(source, name, offset, length, buffer)
             except OSError as failure:
                 evidence.append(f"the cache of {source}: {failure}")
             except CwError as failure:
@@ -167,17 +179,19 @@ class NearestFirstBackend(ForwardingBackend):
         silent = [node for node in nodes if self._peers[node].failed]
         return [*(node for node in nodes if node not in silent), _STORE, *silent]
 
-    def _cached(self, node: str, name: str, offset: int, length: int | None) -> Bytes:
+    def _cached(
+        self, node: str, name: str, offset: int, length: int | None, buffer: memoryview | None
+    ) -> Bytes:
         size = self._sizes[name]
         length = max(0, size - offset) if length is None else length
+        data = buffer or np.empty(length, np.uint8).data
         if node == self._node and self._own:
-            data = np.empty(length, np.uint8).data
             with self._own.open(self.where.job, name) as file:
                 file.seek(offset)
                 if file.readinto(data) != length:
                     raise OSError(f"{name} is truncated")
         else:
-            data = self._peers[node].read(name, offset, length)
+            self._peers[node].read(name, offset, data)
         # Readers of packs verify each chunk, and turn to `replicas`.
         addressed = length == size and not name.startswith(layout.PACKS)
         if addressed and layout.content_digest(data) != layout.digest_of(name):

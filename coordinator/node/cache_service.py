@@ -12,8 +12,11 @@ from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import assert_never
+
+import numpy as np
 
 from cw_snapshot.coordinator.cache.node_cache import (
     DURABLE,
@@ -42,6 +45,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 from cw_snapshot.coordinator.records.jobs.local import JobState, tree_stores
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
 from cw_snapshot.storage.errors import ObjectMissingError
 
 _SWEEP_EVERY = timedelta(minutes=1)
@@ -169,7 +173,14 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
         }
         fetchers = min(max(settings.threads, _LEAST_FETCHERS), _MOST_FETCHERS)
         with ThreadPoolExecutor(fetchers, "cache-fill") as pool:
-            list(pool.map(lambda name: entry.put(name, source.get_range(name, 0, missing[name])), missing))
+            list(pool.map(partial(copy_object, source, entry, threading.local()), missing, missing.values()))
+
+
+def copy_object(source: Backend, entry: CacheEntry, kept: threading.local, name: str, size: int) -> None:
+    """Copy one object into `entry`, through a buffer that each thread keeps in `kept`."""
+    if len(getattr(kept, "buffer", ())) <= size:
+        kept.buffer = np.empty(max(size, WHOLE_PACK), np.uint8).data
+    entry.put(name, source.get_range_into(name, 0, kept.buffer[:size]))
 
 
 def _pin(node: str, settings: Settings, question: CachePinning) -> None:

@@ -37,6 +37,9 @@ from cw_snapshot.storage.pages import Bytes
 REQUEST_THREADS = 8
 """Number of threads that fetch small objects in parallel. They mostly wait for the store."""
 
+WHOLE_PACK = 40 << 20
+"""A `Backend.read_size` that covers a pack of the usual size, for stores whose requests are costly."""
+
 _PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _NAME = re.compile(rf"{_PART}(?:/{_PART}){{0,7}}", re.ASCII)
 _PREFIX = re.compile(rf"(?:{_PART}/){{0,7}}", re.ASCII)

@@ -24,7 +24,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 import tenacity
 
-from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix, is_name
+from cw_snapshot.storage.backends.backend import (
+    WHOLE_PACK,
+    Backend,
+    StoredObject,
+    check_name,
+    check_prefix,
+    is_name,
+)
 from cw_snapshot.storage.backends.layout import PROBES
 from cw_snapshot.storage.backends.s3_address import S3Address, parse_s3
 from cw_snapshot.storage.backends.s3_clients import S3Clients
@@ -148,10 +155,20 @@ class S3Backend(Backend):
         return self._retry(create)
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
+        return self._get_exactly(name, offset, length, None)
+
+    def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
+        return self._get_exactly(name, offset, len(buffer), buffer)
+
+    @property
+    def read_size(self) -> int:
+        return WHOLE_PACK
+
+    def _get_exactly(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
         self._key(name)
         found: Bytes | None = None
         if length != 0:
-            found = self._retry(lambda: self._get(name, offset, length))
+            found = self._retry(lambda: self._get(name, offset, length, buffer))
         if found is None:  # there is nothing at `offset`, or nothing was asked for
             size = self.head(name)
             if size is None:
@@ -259,7 +276,9 @@ class S3Backend(Backend):
             "put", name, self._server.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
         )
 
-    def _get(self, name: str, offset: int, length: int | None) -> Bytes | None:
+    def _get(
+        self, name: str, offset: int, length: int | None, buffer: memoryview | None = None
+    ) -> Bytes | None:
         """Send one GET. Return None if the object does not exist or ends before `offset`."""
         part = {}
         if offset or length is not None:
@@ -271,7 +290,7 @@ class S3Backend(Backend):
                 return None
             raise
         with self._translating_errors(f"get {name}"):
-            found = _read_body(answer["Body"], answer.get("ContentLength", 0), length)
+            found = _read_body(answer["Body"], answer.get("ContentLength", 0), length, buffer)
         if len(found) != self._size(answer, name):
             raise self._truncated_response(name)
         if "ContentRange" not in answer:  # some servers don't know ranges
@@ -363,16 +382,16 @@ class S3Backend(Backend):
         return self.address.prefix + name
 
 
-def _read_body(body: Any, size: int, asked: int | None) -> Bytes:
+def _read_body(body: Any, size: int, asked: int | None, buffer: memoryview | None) -> Bytes:
     """Read the body of a response that announces `size` bytes. The result is shorter if it broke off.
 
-    A large range goes straight into an array, which gets huge pages. `read` would fault in small pages, and
-    then copy and free them under the GIL.
+    A large range goes straight into `buffer`, or else into an array, which gets huge pages. `read` would
+    fault in small pages, and then copy and free them under the GIL.
     """
     raw: Any = getattr(body, "_raw_stream", None)
     if size != asked or size < _LARGE_BODY or not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
         return bytes(body.read())
-    data, at = np.empty(size, np.uint8).data, 0
+    data, at = buffer or np.empty(size, np.uint8).data, 0
     with raw._error_catcher():  # translates errors, and returns the connection to its pool
         while at < size and (got := raw._fp.readinto(data[at:])):
             at += got

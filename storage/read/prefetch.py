@@ -46,7 +46,7 @@ class Prefetcher:
 
     def _run(self, threads: int, memory: int) -> None:
         reads = []
-        for read in plan_reads(self._table, ReadLimits(self._repository.backend.read_size)):
+        for read in plan_reads(self._table, ReadLimits.of(self._table, self._repository.backend.read_size)):
             if (size := self._buffer_size(read)) <= memory:
                 memory -= size
                 reads.append(read)

@@ -18,6 +18,8 @@ from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ZERO, Extents
 from cw_snapshot.storage.pages import PAGE_SIZE
 
+_LEAST_LONG_READS = 24
+
 
 @dataclass(frozen=True)
 class ReadLimits:
@@ -27,6 +29,15 @@ class ReadLimits:
     """The most bytes to read from a pack in one request, unless a single chunk is longer."""
     gap: int = 256 << 10
     """The most unwanted bytes between two chunks of a pack that are read and discarded to save a request."""
+
+    @classmethod
+    def of(cls, table: ChunkTable, read_size: int) -> ReadLimits:
+        """Return the limits for reading `table` from a store that prefers reads of `read_size` bytes. Reads
+        are longer than the default only if there are enough of them to keep many in flight.
+        """
+        return cls(
+            min(read_size, max(cls.longest, int(table.stored.sum(dtype=np.int64)) // _LEAST_LONG_READS))
+        )
 
 
 @dataclass(frozen=True)

@@ -194,6 +194,8 @@ class TreeReader:
         worker_init: Callable[[], None] | None = None,
         limits: ReadLimits | None = None,
         prefetcher: Prefetcher | None = None,
+        downloads: int = 0,
+        memory: int = 0,
     ) -> None:
         """Write all pages of each stored file or process memory (stream) that is named in `sinks` to the
         `PageSink` given for it.
@@ -205,6 +207,8 @@ class TreeReader:
         :param threads: threads that decompress and write, but no more than there are CPUs for. Each holds one
             read (`limits.longest` bytes) and one chunk. As many more, at least 4, read ahead; each holds one
             read.
+        :param downloads: while the store is the bottleneck, up to this many threads read ahead, provided that
+            all reads fit into `memory` bytes.
         :param progress: called by one thread at a time, with ascending numbers.
         :raises StreamMissingError: there is no stream of that name.
         :raises IntegrityError: what is stored can't be trusted.
@@ -221,7 +225,7 @@ class TreeReader:
                 zero_bytes += int(zeros[:, 1].sum())
         delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
         decoded = prefetcher.hand_over(table) if prefetcher else {}
-        reads = plan_reads(table, limits or ReadLimits(self._repository.backend.read_size))
+        reads = plan_reads(table, limits or ReadLimits.of(table, self._repository.backend.read_size))
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
         tasks = sorted(reads, key=lambda read: read not in decoded)
         meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
@@ -265,6 +269,7 @@ class TreeReader:
             worker,
             name="cw-pour",
             fetchers=max(threads, _MIN_FETCHERS),
+            most_fetchers=min(downloads, memory // max(longest, 1) - threads),
             threads=threads,
             worker_init=worker_init,
         )

@@ -19,9 +19,18 @@ from botocore.client import BaseClient
 
 from cw_snapshot.storage.backends import s3_clients, tls_socket
 from cw_snapshot.storage.backends.s3 import open_s3
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreUnreachableError
+from cw_snapshot.storage.format.index import ChunkIndex
+from cw_snapshot.storage.pipeline import WorkQueue
+from cw_snapshot.storage.read.bytes_streams import BytesSink, BytesSource
+from cw_snapshot.storage.read.read_plan import ReadLimits
+from cw_snapshot.storage.read.reader import TreeReader
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.writer import TreeWriter
 from tests.s3.memory_store import MemoryStore, Request, memory_store
 from tests.s3.servers import Server
+from tests.storage.storage_doubles import SMALL_CHUNKS
 
 DATA = os.urandom(16 << 20)
 RECORDS, BLOCKS = len(DATA) >> 14, len(DATA) >> 17
@@ -148,3 +157,30 @@ def test_each_request_has_the_session_token_and_a_refusal_is_not_repeated(
     store = open_s3(server.url)
     assert [store.head(name) for name in ("a", "a", "absent")] == [len(DATA), len(DATA), None]
     assert seen == [("token", True), ("token", False), ("token", False)]
+
+
+@pytest.mark.parametrize(("memory", "at_once"), [(1 << 30, 32), (0, 4)])
+def test_a_restore_from_a_slow_store_has_as_many_downloads_as_its_memory_allows(
+    server: MemoryStore, memory: int, at_once: int
+) -> None:
+    def slowly(request: Request, body: memoryview) -> None:
+        flying.add(request)
+        most.append(len(flying))
+        if len(flying) == at_once:
+            enough.set()
+        if len(most) > 32:  # the reader has added a download for each that has ended
+            enough.wait(120)
+        flying.remove(request)
+        request.wfile.write(body)
+
+    repository, data = Repository.init(open_s3(server.url), chunker=SMALL_CHUNKS), DATA[: 8 << 20]
+    with TreeWriter(repository, LocalBroker(ChunkIndex(())), threads=1, memory=256 << 20) as writer:
+        writer.add_stream("file", BytesSource(data), "files", len(data))
+        reader, sink = TreeReader(repository, writer.finish({})), BytesSink(len(data))
+    reader.locate()
+    flying, most, enough, server.send_body = set[Request](), list[int](), threading.Event(), slowly
+    with patch.object(WorkQueue, "awaited", True):  # as it would be on a machine with idle CPUs
+        reader.restore_pages(
+            {"file": sink}, threads=1, limits=ReadLimits(32 << 10), downloads=32, memory=memory
+        )
+    assert sink.value() == data and max(most) == at_once

@@ -214,6 +214,34 @@ def test_what_is_next_is_fetched_while_others_work() -> None:
     assert len(done) == 100
 
 
+@pytest.mark.parametrize(("slow", "most"), [("fetch", 40), ("work", 2)])
+def test_more_fetchers_start_only_while_the_workers_wait(
+    monkeypatch: pytest.MonkeyPatch, slow: str, most: int
+) -> None:
+    fetchers: set[threading.Thread] = set()
+    done: list[int] = []
+    monkeypatch.setattr(WorkQueue, "awaited", slow == "fetch")
+
+    def begin() -> None:
+        if "fetch" in threading.current_thread().name:
+            fetchers.add(threading.current_thread())
+
+    options = {"name": "t", "fetchers": 2, "threads": 2, "most_fetchers": 40, "worker_init": begin}
+    run_with_prefetch(PipelineMonitor(), range(200), int, lambda: done.append, **options)
+    assert sorted(done) == list(range(200)) and len(fetchers) == most
+    assert not any(thread.is_alive() for thread in fetchers)
+
+
+def test_a_queue_knows_whether_a_reader_waits() -> None:
+    queue: WorkQueue[int] = WorkQueue(PipelineMonitor())
+    assert not queue.awaited
+    reader = threading.Thread(target=queue.get, daemon=True)
+    reader.start()
+    eventually("it waits", lambda: queue.awaited)
+    queue.put(1)
+    assert not queue.awaited
+
+
 @pytest.mark.parametrize("where", ["fetch", "work"])
 def test_a_failure_ahead_or_behind_stops_both(where: str) -> None:
     done: list[int] = []

@@ -135,7 +135,7 @@ def test_a_peer_serves_only_the_objects_of_the_keys_job(cache: NodeCache) -> Non
 
     def read(job: str, key: str, name: str, length: int = 10) -> bytes:
         with closing(CachePeer(job, "127.0.0.1", server.port, server.key(key).hex())) as peer:
-            return bytes(peer.read(name, 1, length))
+            return bytes(peer.read(name, 1, memoryview(bytearray(length))))
 
     @settings(max_examples=80, derandomize=True, deadline=None)
     @given(st.binary(max_size=200), st.booleans())

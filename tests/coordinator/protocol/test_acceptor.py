@@ -123,7 +123,7 @@ def test_a_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with silent(cache.port, 2 * PLACES) as crowd:
         peer = peers.CachePeer("job", HOST, cache.port, cache.key("job").hex())
         with closing(peer), pytest.raises(FileNotFoundError):
-            peer.read(f"packs/aa/{'a' * 64}", 0, 1)
+            peer.read(f"packs/aa/{'a' * 64}", 0, memoryview(bytearray(1)))
         await_end(crowd[0])
 
 
