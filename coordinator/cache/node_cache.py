@@ -109,9 +109,10 @@ class NodeCache:
 
         :raises FileNotFoundError: none has the object.
         """
-        for entry in self.entries(job):
-            with suppress(FileNotFoundError):
-                return entry.path(name).open("rb")
+        folder, file = self.folder / _file_name(job, _FOLDER), _file_name(name, _OBJECT)
+        for entry in sorted(os.listdir(folder)):  # much cheaper than `entries`
+            with suppress(FileNotFoundError, NotADirectoryError):
+                return (folder / entry / file).open("rb")
         raise FileNotFoundError(f"{name} is not in the cache")
 
     def used_bytes(self) -> int:
@@ -200,11 +201,13 @@ class CacheEntry:
         target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
         try:
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                with self._cache.locked():
+                with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it
                     self._cache.reserve(len(data))
                     file.truncate(len(data))  # from now on it counts
                 file.write(data)
-            with self._cache.locked():  # a count during the rename could miss both names
+            with flocked(
+                self._cache.folder, fcntl.LOCK_EX
+            ):  # a count during the rename could miss both names
                 partial.replace(target)
         finally:
             partial.unlink(missing_ok=True)
