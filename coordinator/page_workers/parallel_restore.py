@@ -73,7 +73,12 @@ class ParallelRestore:
         large = {name: sink for name, sink in sinks.items() if self.is_large(name)}
         small = {name: sink for name, sink in sinks.items() if name not in large}
         here = partial(
-            self._reader.restore_pages, small, threads=self._settings.threads, prefetcher=prefetcher
+            self._reader.restore_pages,
+            small,
+            threads=self._settings.threads,
+            prefetcher=prefetcher,
+            downloads=0 if large else self._settings.upload_limit,
+            memory=self._memory,
         )
         if not large:
             here(progress=progress)

@@ -47,4 +47,6 @@ class RestoreTask:
     def write(self, repository: Repository, progress: Callable[[int, int], None]) -> None:
         """Do the work in this process."""
         sinks = {name: PlainSink(destinations) for name, destinations in self.destinations.items()}
-        self.part.reader(repository).restore_pages(sinks, threads=self.threads, progress=progress)
+        self.part.reader(repository).restore_pages(
+            sinks, threads=self.threads, progress=progress, downloads=self.downloads, memory=self.memory
+        )

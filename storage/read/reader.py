@@ -225,7 +225,10 @@ class TreeReader:
                 zero_bytes += int(zeros[:, 1].sum())
         delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
         decoded = prefetcher.hand_over(table) if prefetcher else {}
-        reads = plan_reads(table, limits or ReadLimits.of(table, self._repository.backend.read_size))
+        read_size = self._repository.backend.read_size
+        if memory and not prefetcher:  # a prefetcher has planned the reads already
+            read_size = min(read_size, max(ReadLimits.longest, memory // (2 * max(threads, _MIN_FETCHERS))))
+        reads = plan_reads(table, limits or ReadLimits.of(table, read_size))
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
         tasks = sorted(reads, key=lambda read: read not in decoded)
         meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
