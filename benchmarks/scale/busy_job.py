@@ -26,7 +26,7 @@ _SAMPLE_SECONDS = 1.0
 
 
 def measure(quick: bool) -> list[Row]:
-    mib, rounds = (128, 1) if quick else (900, 2)
+    mib, rounds = (64, 1) if quick else (900, 1)
     return [row for place in ("cgroup", "session") for row in _rows(place, mib, rounds)]
 
 
