@@ -37,7 +37,7 @@ RENEWED_BY_PROGRESS = (Phase.FETCH, Phase.PAGES, Phase.UPLOAD, Phase.AHEAD)
 """The phases whose time limit begins anew whenever a node has moved more bytes."""
 PLAN = 600 * _SECOND
 """The time limit of the phase PLAN, an operation's first checks, which may have to compute digests of the
-job's files.
+job's files, or ask the store for every pack of the previous snapshot.
 """
 GPU = 1800 * _SECOND
 """Time for the GPU memory of all nodes to reach the host, or to return. It only catches hangs: each node has
@@ -192,7 +192,7 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
         Phase.UP: GPU,
         Phase.LOCK: GPU,
         Phase.HOLD: GPU,
-        Phase.OPEN: 2 * OPEN,
+        Phase.OPEN: 2 * OPEN if gpu else PLAN,  # without GPUs there is no phase PLAN, and this does its work
         Phase.STOP: STOP_TRY * (2 * STOP_TRIES) + NETWORK,
         Phase.SKELETON: max_pause + NETWORK,
         Phase.SHADOW: max_pause + NETWORK,

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.barrier import GPU_TAKE, TAKE
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 
 SECOND = timedelta(seconds=1)
@@ -28,3 +29,9 @@ def test_a_large_restore_gets_more_time_within_the_others_patience() -> None:
     small = deadlines.restore_limits(DeadlineInputs(100, 0)).skeleton
     large = deadlines.restore_limits(DeadlineInputs(100, 640 * 10**9, 16_000, 16 << 30)).skeleton
     assert small + 120 * SECOND < large < deadlines.HOLD
+
+
+def test_the_first_phase_of_a_take_has_time_to_ask_for_the_packs_of_a_large_group() -> None:
+    asking = 8 * 19_000 * timedelta(milliseconds=20) / 32  # the hints of 8 nodes of 640 GB, 32 at a time
+    for phases, gpu in ((TAKE, False), (GPU_TAKE, True)):
+        assert deadlines.take_phases(timedelta(seconds=5), gpu=gpu)[phases[0]] > 2 * asking
