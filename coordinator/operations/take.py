@@ -193,6 +193,7 @@ def _take(
             ignore_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
         ends = driver.result.results(take_messages.UPLOAD) or driver.result.results(take_messages.PAGES)
+        checks.note_unmarked(one.get("unmarked_after", 0.0) for one in ends.values())
         checks.packs_exist = all(one.get("packs_exist") for one in ends.values())
         relied_on = checks if on_nodes else index
         report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
@@ -261,6 +262,7 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     for name in names:
         report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
         report.node_facts[name].pop("share", None)  # only for the caches
+        report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
         resumed: PauseEndResult = {}
         for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
             resumed |= done.results(key).get(name, {})

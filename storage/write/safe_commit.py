@@ -4,7 +4,8 @@ A take learns at its start which chunks the repository has, and does not store t
 mark their packs for deletion, but then waits at least an hour (`trash.SHORTEST_GRACE`) before it deletes
 them. So a take that commits well within that hour only checks that its packs and manifests still exist, in
 case a clock was set forward or a prune ran with `--alone`, which does not wait. The nodes check the packs,
-and the coordinator the manifests. After a slower take the coordinator looks for every chunk, tree by tree.
+and the coordinator the manifests. The hour begins anew when all nodes find at their end that none of their
+packs is marked. If it has passed all the same, the coordinator looks for every chunk, tree by tree.
 
 The time is measured by a clock that counts while the machine is suspended, so a suspend can't hide a delay
 (https://github.com/kopia/kopia/issues/1949).
@@ -12,7 +13,7 @@ The time is measured by a clock that counts while the machine is suspended, so a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain
@@ -37,9 +38,13 @@ class NodeChecks:
     """
 
     loaded: float = field(default_factory=lambda: trash.boot_clock())  # tests replace it
-    """A time before any node read the marks for deletion, in seconds since boot."""
+    """A time before any node last read the marks for deletion, in seconds since boot."""
     packs_exist: bool = False
     """Whether every node has found all its packs at its end (`TreeWriter.packs_exist`)."""
+
+    def note_unmarked(self, seconds: Iterable[float]) -> None:
+        """Move `loaded` forward, given each node's `TreeWriter.unmarked_after`. Call it at most once."""
+        self.loaded += min(seconds)
 
 
 ReliedOn = NodeChecks | ChunkIndex

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from cw_snapshot.storage.backends import layout
+from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import object_sizes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.chunk_ids import unique_ids
@@ -42,6 +43,8 @@ LARGE_MANIFEST = 4096
 """The number of chunks from which a manifest's metadata is also stored as an object of its own. A smaller
 manifest costs about as much to read as any one request.
 """
+_SLOW_SECONDS = 300
+"""How long a tree must have taken before it is worth reading the trash again at its end."""
 
 
 class TreeWriter:
@@ -80,7 +83,7 @@ class TreeWriter:
         self._monitor = monitor = PipelineMonitor()
         self._backend = repository.backend.with_cancellation(monitor.failed)
         self._backend.check_writable()
-        self._repository = repository
+        self._repository, self._begun = repository, trash.boot_clock()
         sizes = sizes or WriterSizes()
         self._known = broker if isinstance(broker, KnownChunks) else None
         hints = self._known.hints_prefix if self._known else ""
@@ -151,6 +154,18 @@ class TreeWriter:
                 return self._write_manifest(streams, metadata, packs, index)
         finally:
             self.close()
+
+    def unmarked_after(self) -> float:
+        """Return how many seconds after this writer's start none of the tree's packs was marked for deletion,
+        or 0 if that is not known. Call it after `finish` and before `packs_exist`, because a deleted pack has
+        no mark either.
+        """
+        seconds = trash.boot_clock() - self._begun
+        if seconds < _SLOW_SECONDS:
+            return 0.0
+        packs = {digest for name in self.needed_packs if (digest := layout.digest_of(name))}
+        marked = trash.marked_among(trash.read_trash(self._backend, self._repository.cipher), packs)
+        return seconds if packs.isdisjoint(marked) else 0.0
 
     def packs_exist(self) -> bool:
         """Return whether the store has every pack that the tree stored or reused. Call it after `finish`, as

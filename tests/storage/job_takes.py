@@ -33,6 +33,7 @@ class StoredJob:
         return sum(one.stats.new_bytes for one in self.writers)
 
     def check_packs(self) -> None:
+        self.checks.note_unmarked(one.unmarked_after() for one in self.writers)
         self.checks.packs_exist = all(one.packs_exist() for one in self.writers)
 
     def commit(self, **fields: Any) -> Commit:

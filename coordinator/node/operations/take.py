@@ -356,7 +356,7 @@ class TakeParticipant(Participant):
         if group:
             result["sample"] = group.sample.hex()
         if self._context.behind is None:
-            result["packs_exist"] = writer.packs_exist()
+            result["unmarked_after"], result["packs_exist"] = writer.unmarked_after(), writer.packs_exist()
             return result
         behind = self._context.behind()
         if self._request.previous is not None:  # else its locations lack the packs that it reused
@@ -366,7 +366,7 @@ class TakeParticipant(Participant):
     def _drain_cache(self) -> take_messages.PacksChecked:
         assert self._context.behind is not None and self._writer is not None
         self._context.behind().drain(self._context.progress)
-        return {"packs_exist": self._writer.packs_exist()}
+        return {"unmarked_after": self._writer.unmarked_after(), "packs_exist": self._writer.packs_exist()}
 
     def _note_time(self) -> None:
         now = time.monotonic()

@@ -122,6 +122,8 @@ class PacksChecked(TypedDict):
 
     packs_exist: NotRequired[bool]
     """Whether the store has every pack that the tree stored or reused."""
+    unmarked_after: NotRequired[float]
+    """How many seconds into the take none of these packs was marked for deletion; 0 if that is not known."""
 
 
 class StoredPages(PacksChecked):

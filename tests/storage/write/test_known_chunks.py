@@ -202,6 +202,22 @@ def test_no_commit_after_a_stored_pack_was_lost(repository: Repository, backend:
         stored.commit()
 
 
+@pytest.mark.parametrize("marked", [False, True])
+def test_the_nodes_of_a_slow_take_spare_the_coordinator_its_search_unless_a_pack_is_marked(
+    repository: Repository, clock: Clock, marked: bool
+) -> None:
+    seen, requests = watched(repository)
+    stored = store_job(seen, DATA, OTHER)
+    clock.sleep(2 * HOUR)
+    if marked:
+        last = max(stored.writers[1].needed_packs).rpartition("/")[2]
+        trash.mark_for_deletion(repository.backend, repository.cipher, timedelta(days=1), [last], [])
+    stored.check_packs()
+    requests.clear()
+    assert holds(repository, stored.commit(), DATA, OTHER)
+    assert any(name.startswith(("packs/", "locations/")) for _, name in requests) == marked
+
+
 def test_a_slow_take_commits_without_the_index_while_its_marked_packs_stay(
     repository: Repository, clock: Clock
 ) -> None:
