@@ -9,6 +9,8 @@ from pathlib import Path
 from cw_snapshot.cli import policy_page, user_service
 from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator import input_files, slurm_allocation, strict_yaml
+from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
+from cw_snapshot.coordinator.node.operations import upload
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
 from cw_snapshot.coordinator.records.index.entries import RECENT
@@ -67,6 +69,11 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "handshakes at the net plugin's port": [in_c("nccl_net_c/acceptor.cc", "kMaxHandshakes")],
         "size of a call to an agent": [dict(KEEPALIVE)["grpc.max_receive_message_length"]],
         "size of a job's answer on the net plugin's socket": [plugin_control._MAX_ANSWER_BYTES],
+        "buffers of one take, with its [page workers](../internals/page-workers.md)": [
+            upload._USEFUL_MEMORY,
+            upload._MEMORY_PER_UPLOAD,
+        ],
+        "trees that share new data in a take": [GROUP_SIZE],
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "copies of libraries": [defaults.library_copies],
@@ -80,5 +87,6 @@ def test_the_page_has_the_values_of_the_code() -> None:
         for name, value, _ in rows
         if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMG]iB|)", value))
     }
+    del stated["a take's other memory"]  # measured, not set in the code
     assert stated == wanted
     assert {setting for *_, setting in rows if setting} <= {one.name for one in fields(Settings)}
