@@ -8,6 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict
 
 from benchmarks.report import Report, Row, options_of
+from benchmarks.scale import clusters
 from benchmarks.scale.costs import Cost, measure_part
 from cw_snapshot.cli.base.tables import print_table
 
@@ -46,6 +47,9 @@ def main() -> int:
     heads = ("WORK", "COUNT", "UNIT", "CPU S/UNIT", "GIL S/UNIT", "MEMORY B/UNIT", "REQUESTS/UNIT", "B/UNIT")
     print_table(heads, [_cells(cost) for cost in costs])
     print()
+    if clusters.PARTS.issubset(options.part or PARTS):
+        print_table(("CALCULATED, FOR NODES OF 640 GB", *map(str, clusters.NODES)), clusters.table(costs))
+        print()
     rows = [result for result in results if isinstance(result, Row)]
     return Report("scale", rows, [asdict(cost) for cost in costs]).finish(options.json)
 
