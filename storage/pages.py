@@ -17,8 +17,6 @@ multiple of it.
 ADDRESS_LIMIT = 1 << 64
 """The exclusive upper bound of the memory addresses and file offsets of stored pages."""
 
-WORDS_PER_PAGE = PAGE_SIZE // 8
-
 Bytes = bytes | bytearray | memoryview
 
 Run = tuple[int, int]

@@ -130,7 +130,7 @@ class ProcessPages:
         """Return the pages of :meth:`read_from_process` for another process to read. The caller closes the
         descriptor, and calls :meth:`finish` after the last read.
         """
-        return PageFile(os.open(f"/proc/{self._pid}/mem", os.O_RDONLY), self._here, self._pid)
+        return PageFile(os.dup(self._memory.fd), self._here, self._pid)  # by now the pid may be another's
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
         """Do not read the pages at these addresses: the process shares them after a fork, and they are stored

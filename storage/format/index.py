@@ -311,24 +311,9 @@ class ChunkIndex:
         """
         return int(self._raw[chosen].sum(dtype=np.uint64))
 
-    def pack_bytes(self, chosen: NDArray[np.bool_] | None = None) -> NDArray[np.int64]:
-        """Return for each pack the stored size of its chunks, in bytes. If `chosen` is given, a mask with one
-        flag per chunk of this index, only the flagged chunks count.
-        """
-        pack, stored = self._pack, self._stored
-        if chosen is not None:
-            pack, stored = pack[chosen], stored[chosen]
-        return np.bincount(pack, weights=stored, minlength=len(self.packs)).astype(np.int64)
-
     def is_lost(self, pack: int) -> bool:
         """Return whether the pack at this position of `self.packs` is missing or has the wrong size."""
         return pack >= self._first_lost
-
-    def is_live(self, pack: int) -> bool:
-        """Return whether a new snapshot may reuse the chunks of the pack at this position of `self.packs`: it
-        exists with the right size, and is not marked for deletion.
-        """
-        return pack < self._first_not_live
 
 
 def _concatenate(parts: Sequence[NDArray[Any]], dtype: type[_Word]) -> NDArray[_Word]:

@@ -33,8 +33,16 @@ class Prefetcher:
     """
 
     def __init__(
-        self, repository: Repository, index: ChunkIndex, table: ChunkTable, *, threads: int, memory: int
+        self,
+        repository: Repository,
+        index: ChunkIndex,
+        table: ChunkTable,
+        limits: ReadLimits,
+        *,
+        threads: int,
+        memory: int,
     ) -> None:
+        self.limits = limits
         self._repository = repository
         self._index = index
         self._table = table
@@ -46,7 +54,7 @@ class Prefetcher:
 
     def _run(self, threads: int, memory: int) -> None:
         reads = []
-        for read in plan_reads(self._table, ReadLimits.of(self._table, self._repository.backend.read_size)):
+        for read in plan_reads(self._table, self.limits):
             if (size := self._buffer_size(read)) <= memory:
                 memory -= size
                 reads.append(read)

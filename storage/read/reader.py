@@ -183,7 +183,8 @@ class TreeReader:
         """
         index = self._load_index()
         table = self._locate([self._stream(name).extents for name in names], index)
-        return Prefetcher(self._repository, index, table, threads=threads, memory=memory)
+        limits = self._read_limits(table, threads, memory)
+        return Prefetcher(self._repository, index, table, limits, threads=threads, memory=memory)
 
     def restore_pages(
         self,
@@ -225,10 +226,11 @@ class TreeReader:
                 zero_bytes += int(zeros[:, 1].sum())
         delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
         decoded = prefetcher.hand_over(table) if prefetcher else {}
-        read_size = self._repository.backend.read_size
-        if memory and not prefetcher:  # a prefetcher has planned the reads already
-            read_size = min(read_size, max(ReadLimits.longest, memory // (2 * max(threads, _MIN_FETCHERS))))
-        reads = plan_reads(table, limits or ReadLimits.of(table, read_size))
+        if limits is None:  # what was prefetched is of use only with the same reads
+            limits = (
+                prefetcher.limits if decoded and prefetcher else self._read_limits(table, threads, memory)
+            )
+        reads = plan_reads(table, limits)
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
         tasks = sorted(reads, key=lambda read: read not in decoded)
         meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
@@ -276,6 +278,15 @@ class TreeReader:
             threads=threads,
             worker_init=worker_init,
         )
+
+    def _read_limits(self, table: ChunkTable, threads: int, memory: int) -> ReadLimits:
+        """Return limits that make reads longer than the default only as far as those of `threads` threads
+        and their fetchers fit into `memory` bytes. With 0 there is no such bound.
+        """
+        read_size = self._repository.backend.read_size
+        if memory:
+            read_size = min(read_size, max(ReadLimits.longest, memory // (2 * max(threads, _MIN_FETCHERS))))
+        return ReadLimits.of(table, read_size)
 
     def _stream(self, name: str) -> ManifestStream:
         stream = self._manifest.streams.get(name)

@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.sequential import ReadAheadLimits
@@ -188,6 +189,9 @@ class TreeUpload:
         except (CwError, OSError) as error:
             if cause := self._node.shadow_loss_cause(error):
                 raise cause from error
+            # The stream that we waited for need not be the one that failed, whose error names the fix.
+            if isinstance(error, StoppedError) and isinstance(first := error.__cause__, Exception):
+                raise first from first.__cause__
             raise
 
 

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from cw_snapshot.coordinator.node.operations import upload
 from cw_snapshot.coordinator.page_workers.parallel_writer import ParallelWriter
-from cw_snapshot.coordinator.page_workers.process import PROCESS_BYTES, PageWorker, needs_worker
+from cw_snapshot.coordinator.page_workers.process import (
+    PROCESS_BYTES,
+    PageWorker,
+    PageWorkerDiedError,
+    needs_worker,
+)
 from cw_snapshot.coordinator.page_workers.store_task import StoreStatus, StoreTask
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -122,3 +131,25 @@ def test_a_large_machine_lends_a_take_only_what_it_can_use(monkeypatch: pytest.M
     assert upload.writer_memory(Settings()) == 8 * GIB
     assert upload.writer_memory(Settings(uploads=512)) == 64 * GIB
     assert upload.writer_memory(Settings(limit_memory=100 * GIB)) == 100 * GIB
+
+
+def test_a_take_reports_the_worker_that_died_and_not_one_that_was_stopped(
+    repository, tmp_path, monkeypatch
+) -> None:
+    run, first_runs = PageWorker.run, threading.Event()
+
+    def die_or_wait(worker: PageWorker, task, handle, check):
+        if worker._stream == "second":
+            assert first_runs.wait(60)
+            worker._process.kill()
+        else:
+            worker._process.send_signal(signal.SIGSTOP)
+            first_runs.set()
+        return run(worker, task, handle, check)
+
+    monkeypatch.setattr(PageWorker, "run", die_or_wait)
+    (tmp_path / "large").write_bytes(bytes(MIB))
+    streams = [TakeStream(name, FileBytes(tmp_path / "large"), name) for name in ("first", "second")]
+    node = SimpleNamespace(stopped=True, streams=lambda: streams, shadow_loss_cause=lambda _: None)
+    with pytest.raises(PageWorkerDiedError, match="second"):
+        upload.TreeUpload(node, writer_for(repository), threads=2, tree=0).finish()

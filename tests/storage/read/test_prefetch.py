@@ -7,9 +7,11 @@ from dataclasses import replace
 import pytest
 from storage_doubles import FaultyBackend, MemoryBackend, PageRecorder, over, pages_of, random_pages, store
 
+from cw_snapshot.storage.backends.backend import WHOLE_PACK
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ChunkDamagedError
 from cw_snapshot.storage.pages import PAGE_SIZE
+from cw_snapshot.storage.read.read_plan import ReadLimits
 from cw_snapshot.storage.read.reader import TreeReader
 
 PAGES = 300
@@ -51,3 +53,17 @@ def test_the_pour_reports_damage(repository: Repository) -> None:
     with pytest.raises(ChunkDamagedError):
         tree.restore_pages({"one": sink}, threads=1, prefetcher=prefetcher)
     assert not sink.pages
+
+
+@pytest.mark.parametrize("memory", [1 << 20, 16 << 20, 1 << 30])
+def test_reads_are_long_only_if_they_fit_the_memory(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch, memory: int
+) -> None:
+    sizes, of = [], ReadLimits.of
+    monkeypatch.setattr(MemoryBackend, "read_size", WHOLE_PACK)
+    monkeypatch.setattr(ReadLimits, "of", lambda table, size: sizes.append(size) or of(table, size))
+    tree = TreeReader(repository, store(repository, STREAMS))
+    prefetcher = tree.prefetch(["one"], threads=8, memory=memory)
+    prefetcher.wait()
+    tree.restore_pages({"one": PageRecorder()}, threads=8, prefetcher=prefetcher, memory=memory)
+    assert set(sizes) == {WHOLE_PACK if memory == 1 << 30 else ReadLimits.longest}
