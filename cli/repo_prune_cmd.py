@@ -88,10 +88,12 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     if waiting:
         click.echo(f"{size_text(waiting)} marked for deletion earlier, and not due yet")
     if result.plan.fresh_bytes:
-        click.echo(
-            f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it, but a "
-            "running take may; a later prune checks again"
+        then = (
+            "; --free-after 0 frees it now"
+            if options.alone
+            else ", but a running take may; a later prune checks again"
         )
+        click.echo(f"{size_text(result.plan.fresh_bytes)} too new to delete: no snapshot needs it{then}")
     if result.marked or waiting:
         click.echo("a prune after --free-after frees what is marked for deletion")
 

@@ -138,6 +138,13 @@ def _parse_switch(text: Any) -> bool:
     return word in ("true", "yes", "on", "1")
 
 
+def _parse_worker_size(text: Any) -> int:
+    """Parse `page_worker_size`. A forgotten unit would start a process for every small file."""
+    if 0 < (size := parse_size(text)) < 1 << 20:
+        raise ValueError(f"{text!r} is less than 1M; give a unit, as in 2G, or 0 for never")
+    return size
+
+
 def _parse_compression(text: Any) -> Compression:
     try:
         return Compression(str(text))
@@ -335,7 +342,7 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "nccl_timeout": parse_duration,
     "threads": partial(_parse_number, _MAX_THREADS),
     "uploads": partial(_parse_number, _MAX_THREADS),
-    "page_worker_size": parse_size,
+    "page_worker_size": _parse_worker_size,
     "limit_memory": parse_size,
     "compression": _parse_compression,
     "library_copies": parse_size,

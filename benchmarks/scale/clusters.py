@@ -11,8 +11,10 @@ NODES = (1, 8, 128, 2048)
 NODE_GB, RANKS, CORES, LINK_GB_S = 640, 8, 128, 50
 REQUEST_GB_S, REQUESTS_IN_FLIGHT = 0.085, 64
 """What AWS advises to expect of one request to S3, and the default of the setting `uploads`."""
-SNAPSHOTS = 16
-"""Ten that are kept, and those of the last two hours, which wait for their deletion."""
+KEPT, MARKED = 10, 6
+"""Snapshots, taken every 25 minutes. An expired one stays marked for deletion for 2 to 3 hours."""
+MARK_BYTES = 67
+"""A pack's digest in a trash entry."""
 STORED_SHARE = 0.85
 """Of tensors; none is known or shared, as in sharded training."""
 CHUNKS = NODE_GB * 1e9 / MAX_NEW_AVERAGE
@@ -64,9 +66,10 @@ def table(costs: Sequence[Cost]) -> list[list[str]]:
             line("… memory", _bytes, per_node=each(coordinator, "memory")),
         ]
     few, many = sorted((cost for cost in costs if cost.name == "prune"), key=lambda cost: cost.count)
-    packs, for_a_pack = SNAPSHOTS * PACKS, (many.memory - few.memory) / (many.count - few.count)
+    packs, for_a_pack = (KEPT + MARKED) * PACKS, (many.memory - few.memory) / (many.count - few.count)
     return [
         *lines,
+        line("trash that a node reads for each of them", _bytes, per_node=MARKED * PACKS * MARK_BYTES),
         line("prune: processor time", _seconds, per_node=packs * each("prune", "cpu")),
         line(
             "… memory", _bytes, CHUNKS * each("a take's manifest and locations", "memory"), packs * for_a_pack

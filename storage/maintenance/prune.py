@@ -146,7 +146,8 @@ def prune(
     if options.grace < trash.SHORTEST_GRACE and not options.alone:
         shortest = trash.SHORTEST_GRACE.total_seconds()
         raise UsageError(
-            what=f"a grace under {shortest:.0f} s is safe only while nobody else uses the repository"
+            what=f"--free-after under {shortest:.0f} s is safe only while nobody else uses the repository; "
+            "if that is so, add --alone"
         )
     return _PruneRun(repository, options, sizes, log).run()
 

@@ -117,3 +117,8 @@ def test_trusted_owners() -> None:
     for wrong in ("research", "kubernetes:*", "uid:007", "uid:"):
         with pytest.raises(SettingsError, match="neither kubernetes:NAMESPACE nor uid:NUMBER"):
             load_settings({"CW_SNAPSHOT_TRUSTED_OWNERS": wrong}, {})
+
+
+def test_a_worker_size_without_its_unit() -> None:
+    with pytest.raises(SettingsError, match="give a unit"):
+        load_settings({"CW_SNAPSHOT_PAGE_WORKER_SIZE": "2"}, {})

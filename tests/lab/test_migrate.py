@@ -56,7 +56,8 @@ def test_under_a_flood_both_ways(engine, make_lab):
     talk = Talk(engine, make_lab(nodes=3, nics=1))
     talk.start("n1,n2")
     for number, (source, destination) in enumerate((("n1", "n3"), ("n2", "n1"), ("n3", "n2")), 1):
-        engine.ok("migrate", "talk", "--from", source, "--to", destination, "--max-pause", "60s")
+        done = engine.run("migrate", "talk", "--from", source, "--to", destination, "--max-pause", "60s")
+        assert not done.code, [done.err, *(line for line in talk.lines() if not line[:1].isdigit())]
         talk.dial(str(number))
 
 
