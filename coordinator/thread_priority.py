@@ -17,10 +17,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-NICE = 6
-"""The nice value of background threads, and of our session. Measured beside a busy job on two cores: at 5 the
-job keeps less than two thirds of its steps, and at 7 the take is nearly four times as slow as without it.
+NICE = 7
+"""The nice value of background threads. At 6 a busy job on two cores keeps less than two thirds of its
+steps (benchmarks/scale/busy_job.py).
 """
+SESSION_NICE = 6
+"""The nice value of our session. At 7 a take beside that job is over four times as slow as without it."""
 _WEIGHT_STEP = 1.25
 """Each nice level divides the scheduler's weight by this (kernel/sched/core.c, sched_prio_to_weight)."""
 _NICEST = 19
@@ -78,8 +80,8 @@ def background_session() -> Iterator[None]:
 
 
 def session_nice(sessions: int) -> int:
-    """Return the nice value at which this many sessions together weigh as much as one at `NICE`."""
-    return min(NICE + round(math.log(sessions, _WEIGHT_STEP)), _NICEST)
+    """Return the nice value at which this many sessions together weigh as much as one at `SESSION_NICE`."""
+    return min(SESSION_NICE + round(math.log(sessions, _WEIGHT_STEP)), _NICEST)
 
 
 def set_session_nice(nice: int) -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cw_snapshot.coordinator import thread_priority
-from cw_snapshot.coordinator.thread_priority import NICE, session_nice
+from cw_snapshot.coordinator.thread_priority import NICE, SESSION_NICE, session_nice
 
 SESSION = """
 from pathlib import Path
@@ -38,7 +38,7 @@ def test_nobody_yields_to_a_job_that_waits() -> None:
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("leader", "nice"), [("exec", NICE), ("", 0)])
+@pytest.mark.parametrize(("leader", "nice"), [("exec", SESSION_NICE), ("", 0)])
 def test_only_a_session_of_our_own_yields(leader: str, nice: int) -> None:
     words = ["sh", "-c", f'{leader} "$@"; true', "sh", sys.executable, "-c", SESSION]
     printed = subprocess.check_output(words, start_new_session=True, text=True)
@@ -47,5 +47,5 @@ def test_only_a_session_of_our_own_yields(leader: str, nice: int) -> None:
 
 def test_sessions_share_one_weight() -> None:
     for sessions in (1, 2, 8, 16):
-        assert sessions * 1.25 ** (NICE - session_nice(sessions)) == pytest.approx(1, abs=0.12)
+        assert sessions * 1.25 ** (SESSION_NICE - session_nice(sessions)) == pytest.approx(1, abs=0.12)
     assert session_nice(1000) == 19
