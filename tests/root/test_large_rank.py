@@ -53,7 +53,7 @@ def compared(engine: Engine) -> list[str]:
 
 @pytest.mark.parametrize("page_worker_size", ["0", "2G"])
 def test_every_byte_comes_back(engine: Engine, tmp_path: Path, page_worker_size: str) -> None:
-    assert procfs.meminfo()["MemAvailable"] > (GIB + 5) << 30, "this test needs a larger machine"
+    eventually("the machine has room", lambda: procfs.meminfo()["MemAvailable"] > (GIB + 5) << 30)
     engine.encrypt()
     engine.environment["CW_SNAPSHOT_LIMIT_MEMORY"] = str(LIMIT)
     engine.environment["CW_SNAPSHOT_PAGE_WORKER_SIZE"] = page_worker_size

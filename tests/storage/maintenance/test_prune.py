@@ -293,7 +293,7 @@ def test_a_damaged_trash_entry_costs_space_and_nothing_else(
 
 
 def test_a_short_grace_is_for_those_who_are_alone(repository: Repository, backend: MemoryBackend) -> None:
-    with pytest.raises(UsageError, match="grace"):
+    with pytest.raises(UsageError, match="add --alone"):
         run_prune(repository, grace=timedelta(minutes=59))
     gone = take(repository, {"mem": [(0, random_pages(60, 2))]})
     repository.delete_snapshot(gone.ref)
