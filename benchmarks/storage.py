@@ -83,7 +83,7 @@ def two_snapshots(report: Report, images: Images, scratch: Path, rounds: int) ->
         share = median(a.processor / b.processor for a, b in zip(mine, theirs, strict=True))
         report.add(replace(found, notes=f"processor time {share:.2f}"))
 
-    sizes("bytes_vs_restic", "auto", "restic", 0.92)
+    sizes("bytes_vs_restic", "auto", "restic", 0.86)
     sizes("bytes_vs_restic_small", "small", "restic", 0.85)
     times("time_vs_restic", storing, "restic", 0.25)
     times("restore_vs_restic", restoring, "restic", 0.4)

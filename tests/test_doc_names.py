@@ -53,7 +53,7 @@ def is_stale(word: str) -> bool:
     ):
         return not matching(paths(), f"*/{pattern}")
     if re.fullmatch(r"benchmarks\.[a-z_]+", word):
-        return f"/{word.replace('.', '/')}.py" not in paths()
+        return not any(f"/{word.replace('.', '/')}{end}" in paths() for end in (".py", "/__main__.py"))
     return word.startswith("test_") and not matching(defined_tests(), pattern)
 
 

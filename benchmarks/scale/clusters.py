@@ -30,7 +30,7 @@ def _seconds(value: float) -> str:
 
 
 def _bytes(value: float) -> str:
-    return f"{value / 1e6:.0f} MB" if value < 1e9 else f"{value / 1e9:.1f} GB"
+    return f"{value / 1e6:.3g} MB" if value < 1e9 else f"{value / 1e9:.1f} GB"
 
 
 def _count(value: float) -> str:
