@@ -44,6 +44,7 @@ SECTIONS = {
         "links": "show a job's network links and slow ranks",
         "network": "test links; locate the plugins for NCCL",
         "goodput": "simulate what failures cost a fleet",
+        "cluster": "set up and maintain a cluster",
         "agent": "run this node's daemon",
         "kubernetes-peers": "connect the agents of a Kubernetes cluster",
         "lab": "run a virtual cluster on this machine",

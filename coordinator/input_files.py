@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -57,14 +57,16 @@ KEY = InputFileKind("a key, passphrase or certificate file", 1 << 20)
 GOODPUT = InputFileKind("a file of goodput inputs", 16 << 10)
 
 
-def read_cluster_file(path: Path) -> Any:
-    """Return the JSON value in a cluster file.
+def read_cluster_file(source: Path | bytes, mapping: Callable[[list[tuple[str, Any]]], Any] = dict) -> Any:
+    """Return the JSON value in a cluster file, given its path or its content. cluster_file.py interprets it.
 
+    :param mapping: builds each JSON object from its keys and values.
     :raises OSError: it can't be read, or is too large.
     :raises ValueError: it is not JSON, or too deep.
     """
     try:
-        document = json.loads(CLUSTER.read(path))
+        data = CLUSTER.read(source) if isinstance(source, Path) else CLUSTER.check_size(source)
+        document = json.loads(data, object_pairs_hook=mapping)
     except RecursionError:
         raise ValueError(TOO_DEEP) from None
     level = [document]

@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Thread
 
 from cw_snapshot._system.given_path import given_path
-from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.cluster_file import ClusterFile
 from cw_snapshot.coordinator.records.index.entries import JobIndex
 from cw_snapshot.coordinator.records.operation_records import is_node_part, operations_by_age, read_record
 from cw_snapshot.coordinator.settings import Settings, load_settings
@@ -69,7 +69,7 @@ def _names(kind: NameKind, settings: Settings) -> Iterator[str]:
     if NameKind.SNAPSHOT in kind:
         yield from _snapshots(settings)
     if NameKind.NODE in kind and settings.cluster:
-        yield from read_cluster_file(settings.cluster)["nodes"]
+        yield from ClusterFile.read(settings.cluster).nodes
 
 
 def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:

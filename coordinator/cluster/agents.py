@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -18,8 +17,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from cw_snapshot._system.given_path import given_path
-from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.cluster_file import ClusterFile
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
@@ -27,11 +25,8 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
-from cw_snapshot.coordinator.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 
-SCHEMA = "cw-snapshot/cluster/1"
-_ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):\d{1,5}")
 CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
@@ -40,16 +35,6 @@ waiting for the other nodes' answers.
 """
 _WITNESSES = 5
 _channels = count()
-
-
-class ClusterFileError(CwError):
-    """The cluster file {path} can't be used: {why}
-
-    Fix: `cw-snapshot lab up` writes one for a lab; docs/guides/cluster.md describes the format.
-    """
-
-    code = "cluster-file"
-    exit_code = ExitCode.USAGE
 
 
 class NoClusterError(CwError):
@@ -108,25 +93,10 @@ class Cluster:
 
         :raises ClusterFileError: it is not a valid cluster file.
         """
-        try:
-            check_file(path)
-            data: dict[str, Any] = read_cluster_file(path)
-            if data["schema"] != SCHEMA:
-                raise ClusterFileError(path=path, why=f"its schema is {data['schema']}, not {SCHEMA}")
-            names = ("authority", "certificate", "key")
-            identity = TlsIdentity(*(path.parent / given_path(str(data[name])) for name in names))
-            nodes = {str(name): str(address) for name, address in data["nodes"].items()}
-        except OSError as error:
-            raise ClusterFileError(path=path, why=error.strerror) from error
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ClusterFileError(path=path, why=f"{type(error).__name__}: {error}") from error
-        for node, address in nodes.items():
-            if not _ADDRESS.fullmatch(address):
-                raise ClusterFileError(path=path, why=f"{address!r} of node {node} is not HOST:PORT")
-        witnesses = data.get("witnesses", list(nodes)[:_WITNESSES])
-        if not isinstance(witnesses, list) or not all(isinstance(w, str) and w in nodes for w in witnesses):
-            raise ClusterFileError(path=path, why="`witnesses` must be a list of names from `nodes`")
-        return cls(nodes, identity, {node: nodes[node] for node in witnesses})
+        file = ClusterFile.load(path)
+        witnesses = list(file.nodes)[:_WITNESSES] if file.witnesses is None else file.witnesses
+        identity = TlsIdentity(file.authority, file.certificate, file.key)
+        return cls(file.nodes, identity, {node: file.nodes[node] for node in witnesses})
 
     def only(self, nodes: Iterable[str]) -> Cluster:
         """Return the cluster with only these nodes. Unknown names are ignored."""

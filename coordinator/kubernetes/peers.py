@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NoReturn
 
-from cw_snapshot.coordinator.cluster.agents import SCHEMA
+from cw_snapshot.coordinator.cluster_file import SCHEMA
 from cw_snapshot.coordinator.kubernetes.api import KubernetesApi, KubernetesApiError
 
 _WATCH = timedelta(minutes=1)

@@ -19,7 +19,7 @@ def scheduler_of(job: ClusterJob, settings: Settings) -> Scheduler:
     """Return the scheduler of a job's nodes: Slurm, or a stand-in that reads the cluster file. Use one object
     throughout a recovery or migration, since it remembers which nodes it has acquired.
 
-    :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
+    :raises ClusterFileError: the cluster file, or its `node_states`, can't be used.
     """
     plain = PlainScheduler.of(job, settings)
     if settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:

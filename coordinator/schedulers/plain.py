@@ -7,13 +7,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from cw_snapshot._system.given_path import given_path
-from cw_snapshot.coordinator.input_files import read_cluster_file
+from cw_snapshot.coordinator.cluster_file import ClusterFile, ClusterFileError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState, NoSparesError, Scheduler
-from cw_snapshot.coordinator.settings import Settings, SettingsError
-from cw_snapshot.coordinator.trusted_paths import check_file
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -42,25 +40,15 @@ class PlainScheduler(Scheduler):
     def of(cls, job: ClusterJob, settings: Settings) -> PlainScheduler:
         """Create the scheduler from the cluster file.
 
-        :raises SettingsError: the cluster file's `spares` or `node_states` can't be used.
+        :raises ClusterFileError: the cluster file, or its `node_states`, can't be used.
         """
-        path, folder = settings.cluster, settings.state_dir / "node-states"
-        if path is None:
+        folder = settings.state_dir / "node-states"
+        if settings.cluster is None:
             return cls(job, NodeStateFiles(folder))
-        try:
-            check_file(path)
-            data = read_cluster_file(path)
-            pool, states = data.get("spares"), data.get("node_states", str(folder))
-            if not isinstance(states, str) or not states or "\0" in states:
-                raise ValueError("node_states must be the path of a folder")
-            if not isinstance(pool, list | None):
-                raise ValueError("spares must be a list of node names")
-            nodes = set(data.get("nodes", ()))
-            if unknown := [node for node in pool or () if not isinstance(node, str) or node not in nodes]:
-                raise ValueError(f"spares: {unknown[0]!r} is not among the nodes")
-            return cls(job, NodeStateFiles(path.parent / given_path(states)), pool)
-        except (OSError, ValueError, TypeError, AttributeError) as error:
-            raise SettingsError(evidence=[f"{path}: {error}"]) from error
+        file = ClusterFile.load(settings.cluster)
+        if file.node_states_invalid:
+            raise ClusterFileError(path=file.path, why="node_states must be the path of a folder")
+        return cls(job, NodeStateFiles(file.node_states or folder), file.spares)
 
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
         return {node: self.marks.state(node) for node in nodes}

@@ -125,6 +125,7 @@ RECORDED = {
 UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
     "status-page": "it shows no memory",
+    "cluster check": "it touches no job and no snapshot",
     "network test, network plugin-path, goodput": "they touch no job and no snapshot",
     "doctor, completion, policy check, policy explain": "they touch no job and no snapshot",
     "agent, policy run": "each thing that they do has its own line",

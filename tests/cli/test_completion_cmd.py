@@ -18,6 +18,7 @@ from cw_snapshot.cli import shipped
 from cw_snapshot.cli.main import COMMANDS, main
 from cw_snapshot.cli.manual.completion import complete
 from cw_snapshot.cli.manual.known_names import NameKind, known_names
+from cw_snapshot.coordinator.cluster_file import SCHEMA
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.settings import Settings
 
@@ -30,7 +31,8 @@ def offered(line: str) -> list[str]:
 
 
 def test_what_is_offered(snapshot: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "cluster").write_text(json.dumps({"nodes": {"n1": "", "m2": ""}}))
+    usual = {"schema": SCHEMA, **dict.fromkeys(("authority", "certificate", "key"), "none")}
+    (tmp_path / "cluster").write_text(json.dumps(usual | {"nodes": {"n1": "a:1", "m2": "b:1"}}))
     monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(tmp_path / "cluster"))
     expected = {
         "": list(COMMANDS),

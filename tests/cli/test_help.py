@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
+from cw_snapshot.cli.cluster_cmd import CLUSTER_COMMANDS
 from cw_snapshot.cli.main import COMMANDS, main
 from cw_snapshot.cli.policy_cmd import POLICY_COMMANDS
 from cw_snapshot.cli.repo_cmd import REPO_COMMANDS
@@ -13,6 +14,7 @@ GROUPS = {
     "repo": [name for name in REPO_COMMANDS if name != "key"],
     "repo key": ["list", "add", "remove"],
     "policy": list(POLICY_COMMANDS),
+    "cluster": list(CLUSTER_COMMANDS),
     "lab": ["up", "status", "down", "cut", "reconnect"],
     "network": ["test", "plugin-path"],
 }

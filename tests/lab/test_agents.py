@@ -15,9 +15,9 @@ import pytest
 from cw_snapshot.coordinator.cluster.agents import (
     AgentClient,
     Cluster,
-    ClusterFileError,
     NodeUnreachableError,
 )
+from cw_snapshot.coordinator.cluster_file import ClusterFileError
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
@@ -151,7 +151,7 @@ def test_addresses_that_are_none(tmp_path: Path, address: object) -> None:
     path = tmp_path / "cluster.json"
     names = dict.fromkeys(("authority", "certificate", "key"), "file")
     path.write_text(json.dumps({"schema": "cw-snapshot/cluster/1", **names, "nodes": {"n1": address}}))
-    with pytest.raises(ClusterFileError, match="n1 is not HOST:PORT"):
+    with pytest.raises(ClusterFileError, match=r"nodes\.n1: .* is not HOST:PORT"):
         Cluster.load(path)
     path.write_text(path.read_text().replace(json.dumps(address), '"[fd00::1]:7431"'))
     assert Cluster.load(path).nodes == {"n1": "[fd00::1]:7431"}

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.agents import SCHEMA
 from cw_snapshot.coordinator.cluster.agents import Cluster as Agents
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, quorum_of
+from cw_snapshot.coordinator.cluster_file import SCHEMA
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, tree_store
 from cw_snapshot.coordinator.state import job_lock

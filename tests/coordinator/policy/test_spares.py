@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.agents import SCHEMA
+from cw_snapshot.coordinator.cluster_file import SCHEMA
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.coordinator.settings import Settings
@@ -91,13 +91,15 @@ def test_a_drained_spare_is_named(tmp_path: Path, spares: str) -> None:
 
 
 @pytest.mark.parametrize("fields", [RECOVERS, "migrate: {on: [nic]}"])
-def test_mistakes_show_before_a_spare_is_needed(tmp_path: Path, fields: str) -> None:
+def test_mistakes_show_before_a_spare_is_needed(
+    tmp_path: Path, fields: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def warnings(more: str, **keys: Any) -> str:
         return "".join(line for line in examined(tmp_path, fields + more, **keys).log if "warning" in line)
 
     assert warnings(", spares: [c]", spares=["d"]) == ""
     assert warnings(", spares: [c, 'n[7-8]']") == "j: warning: the spare n[7-8] is not in the cluster file"
-    assert "'x' is not among the nodes" in warnings("", spares=["x"])
+    assert warnings("", spares=["x"]) == "" and "spares: 'x' is not among" in caplog.text
 
 
 @pytest.mark.parametrize(("sign", "nodes"), [("drain", ["b", "c"]), ("nic", ["a", "c"])])

@@ -8,16 +8,18 @@ import time
 
 import pytest
 
+from cw_snapshot.coordinator.cluster_file import SCHEMA, ClusterFileError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers import NoSparesError, scheduler_of
 from cw_snapshot.coordinator.schedulers.plain import NodeOutOfServiceError
-from cw_snapshot.coordinator.settings import Settings, SettingsError
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.trusted_paths import UntrustedPathError
 
 
 def scheduler(folder, **keys):
     path = folder / "cluster.json"
-    path.write_text(json.dumps({"nodes": dict.fromkeys("abcd", "h:1"), "node_states": ".", **keys}))
+    usual = {"schema": SCHEMA, "nodes": {node: f"{node}:1" for node in "abcd"}, "node_states": "."}
+    path.write_text(json.dumps(usual | dict.fromkeys(("authority", "certificate", "key"), "none") | keys))
     return scheduler_of(ClusterJob("j", 1, ["a"], [], ""), Settings(folder, cluster=path))
 
 
@@ -51,7 +53,15 @@ def test_a_proof_that_anybody_could_write(tmp_path):
         scheduler(tmp_path).states(["a"])
 
 
-@pytest.mark.parametrize("keys", [{"spares": "c"}, {"spares": ["x"]}, {"spares": [[]]}, {"node_states": 1}])
-def test_mistakes_in_the_cluster_file(tmp_path, keys):
-    with pytest.raises(SettingsError, match=f"json: {next(iter(keys))}"):
-        scheduler(tmp_path, **keys)
+@pytest.mark.parametrize("spares", ["c", ["x"], [[]]])
+def test_a_wrong_spare_cancels_no_proof_and_frees_no_other_node(tmp_path, spares, caplog):
+    (tmp_path / "a.fenced").touch()
+    ours = scheduler(tmp_path, spares=spares)
+    assert "json: spares:" in caplog.text and ours.states(["a"])["a"].off
+    with pytest.raises(NoSparesError):
+        ours.spares(1, idle="bcd")
+
+
+def test_no_other_folder_replaces_invalid_node_states(tmp_path):
+    with pytest.raises(ClusterFileError, match="node_states"):
+        scheduler(tmp_path, node_states=1)

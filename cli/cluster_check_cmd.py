@@ -1,0 +1,45 @@
+"""`cw-snapshot cluster check`: check a cluster file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, heavy_imports, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.errors import ExitCode
+
+
+@command("check", meanings={ExitCode.USAGE: "the file has errors, or wrong usage"})
+@settings_options("cluster")
+@click.argument("file", type=GivenPath(), required=False)
+def check_command(context: CommandContext, file: Path | None) -> None:
+    """Check the cluster FILE (default: the configured one) and report every error with its key.
+
+    Mistakes that other commands only warn of are errors here: unknown and repeated keys, repeated addresses,
+    spares that are no nodes. The TLS files are checked too. No node is called; `doctor` does that.
+    """
+    with heavy_imports():
+        from cw_snapshot.coordinator.cluster.agents import NoClusterError
+        from cw_snapshot.coordinator.cluster_file import EtcdConfig
+        from cw_snapshot.coordinator.diagnostics.cluster_file_check import check_cluster_file
+
+    if (path := file or context.settings.cluster) is None:
+        raise NoClusterError()
+    found = check_cluster_file(path)
+    store = found.store and ("etcd" if isinstance(found.store, EtcdConfig) else "kubernetes")
+    spares = "any idle node" if found.spares is None else len(found.spares)
+    context.emit(
+        "cluster-check",
+        {
+            "file": str(path),
+            "nodes": list(found.nodes),
+            "spares": None if found.spares is None else list(found.spares),
+            "store": store,
+        },
+        lambda: click.echo(
+            f"{path} is valid: nodes: {len(found.nodes)}; spares: {spares}; "
+            f"store: {store or 'the state directory'}"
+        ),
+    )

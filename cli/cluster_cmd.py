@@ -1,0 +1,16 @@
+"""`cw-snapshot cluster`: commands that set up and maintain a cluster."""
+
+from __future__ import annotations
+
+import click
+
+from cw_snapshot.cli.base.groups import LazyGroup
+
+CLUSTER_COMMANDS = {
+    "check": "check a cluster file",
+}
+
+
+@click.group("cluster", cls=LazyGroup, sections={"Commands": CLUSTER_COMMANDS}, prefix="cluster_")
+def cluster_command() -> None:
+    """Set up and maintain a cluster. See docs/guides/cluster.md."""
