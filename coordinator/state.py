@@ -174,7 +174,7 @@ def flocked(path: Path, how: int, flags: int = os.O_RDONLY | os.O_DIRECTORY) -> 
         os.close(fd)
 
 
-def _lock_holder(fd: int) -> list[str]:
+def lock_holder(fd: int) -> list[str]:
     """Return one line for an error message, with the pid and command line of the process that holds a file's
     flock(2), from proc_locks(5). Return [] if the holder is unknown.
     """
@@ -214,7 +214,7 @@ def job_lock(path: Path, job: str) -> Iterator[None]:
         try:
             _lock(fd)
         except BlockingIOError as error:
-            raise BusyError(job=job, evidence=_lock_holder(fd)) from error
+            raise BusyError(job=job, evidence=lock_holder(fd)) from error
         if not os.fstat(fd).st_nlink:  # `rm-job` had it, and the next command locks a new file
             raise BusyError(job=job)
         yield

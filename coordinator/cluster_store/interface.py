@@ -6,16 +6,28 @@ versions: a write names the version that it replaces.
 
 from __future__ import annotations
 
+import json
+import os
+import re
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import PurePosixPath
 from typing import Any, Protocol
 
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.coordinator.state import BusyError, StateDamagedError
+from cw_snapshot.coordinator.trusted_paths import warn_once
+from cw_snapshot.errors import CwError, ExitCode, InternalError, LimitError
 
 Document = dict[str, Any]
 """A JSON object."""
+DOCUMENT_SUFFIXES = (".json", ".move")
+"""The key of a document ends in one of these, and that of a hold does not."""
+MAX_DOCUMENT_BYTES = 1_000_000
+"""The largest document in a shared store, as compact JSON. Kubernetes takes 1 MiB, and etcd 1.5 MiB."""
 
 
 class StoreConflictError(CwError):
@@ -66,6 +78,8 @@ class StoreHealth:
     """One line, such as "2 of 3 members answer"."""
     warnings: tuple[str, ...] = ()
     """What still works, but needs the operator; each with its fix."""
+    failures: tuple[str, ...] = ()
+    """What must not stay as it is, even if the store is usable; each with its fix."""
 
 
 class Hold(Protocol):
@@ -78,9 +92,9 @@ class Hold(Protocol):
 class ClusterStore(ABC):
     """Documents and holds by key. Thread-safe; connects at its first use.
 
-    A key is a relative path, such as `cluster-jobs/JOB.json`; in the state directory it is that file. A key
-    names either a document or a hold. Reads see every write that has returned. All methods but `health` raise
-    ClusterStoreUnreachableError within 5 s if the store is away.
+    A key is a relative path, such as `cluster-jobs/JOB.json`; in the state directory it is that file. Its
+    suffix says whether it names a document or a hold. Reads see every write that has returned. All methods
+    but `health` raise ClusterStoreUnreachableError within 5 s if the store is away.
     """
 
     name: str
@@ -90,7 +104,10 @@ class ClusterStore(ABC):
 
     @abstractmethod
     def get(self, key: str) -> StoredDocument | None:
-        """Return a document, or None if there is none."""
+        """Return a document, or None if there is none.
+
+        :raises StateDamagedError: it is no JSON object. With the error's field `version`, `put` replaces it.
+        """
 
     @abstractmethod
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
@@ -100,19 +117,23 @@ class ClusterStore(ABC):
         A write that gets no answer is read back. If that fails too, it may or may not have happened.
 
         :raises StoreConflictError: the key has another version.
+        :raises LimitError: the document is too large for a shared store.
         """
 
     @abstractmethod
     def list(self, folder: str) -> dict[str, StoredDocument]:
-        """Return the documents directly in a folder, such as `cluster-jobs`, by key. Holds are left out."""
+        """Return the documents directly in a folder, such as `cluster-jobs`, by key. Holds are left out, and
+        so is a damaged document, with a warning.
+        """
 
     @abstractmethod
-    def hold(self, key: str, who: str) -> AbstractContextManager[Hold]:
-        """Hold a key for the block. If this process dies or stops, the hold is free after about 10 s at most.
+    def hold(self, key: str, who: str = "") -> AbstractContextManager[Hold]:
+        """Hold a key for the block. If this process dies, the hold is free after about 10 s at most; in a
+        shared store also if it is stopped or cut off.
 
         Leaving the block never raises.
 
-        :param who: the machine, pid and command, for those who are refused.
+        :param who: what those who are refused are told; by default the machine, pid and command.
         :raises BusyError: somebody else holds it; the evidence says who.
         """
 
@@ -123,6 +144,11 @@ class ClusterStore(ABC):
     @abstractmethod
     def health(self) -> StoreHealth:
         """Examine the store. Never raises."""
+
+    def forget_hold(self, key: str) -> None:  # noqa: B027
+        """Delete what would remain of a hold after its end: the state directory's lock file. The caller must
+        have the hold.
+        """
 
     def update(self, key: str, change: Callable[[Document | None], Document | None]) -> Document | None:
         """Replace a document by what `change` makes of it, and return that; None stands for no document.
@@ -137,3 +163,75 @@ class ClusterStore(ABC):
             with suppress(StoreConflictError):
                 self.put(key, new, found.version if found else None)
                 return new
+
+
+def check_key(key: str, *, document: bool) -> str:
+    """Return the key of a document or hold, if it is valid. Callers have checked the names in it already."""
+    parts = key.split("/")
+    if any(not part or part.startswith(".") or "\0" in part for part in parts):
+        raise InternalError(what=f"{key!r} is no key of the cluster's store")
+    if key.endswith(DOCUMENT_SUFFIXES) != document:
+        raise InternalError(what=f"{key!r} is not the key of a {'document' if document else 'hold'}")
+    return key
+
+
+def folder_prefix(folder: str) -> str:
+    """Return how the keys in a folder begin. The top folder is ""."""
+    folder = folder.rstrip("/")
+    return f"{check_key(folder, document=False)}/" if folder else ""
+
+
+def encode_document(key: str, document: Document) -> str:
+    """Return a document as compact JSON in ASCII, for a shared store.
+
+    :raises LimitError: it is too large.
+    """
+    text = json.dumps(document, separators=(",", ":"))
+    if len(text) > MAX_DOCUMENT_BYTES:
+        raise LimitError(
+            "size of a document in the cluster's store",
+            f"{MAX_DOCUMENT_BYTES:,} bytes",
+            f"{len(text):,} bytes of {key}",
+            "give the job a shorter command line, or fewer labels.",
+        )
+    return text
+
+
+def decode_document(data: bytes | str, where: object, version: str) -> StoredDocument:
+    """Parse a stored document.
+
+    :param where: its file or key, for the error.
+    :raises StateDamagedError: it is no JSON object.
+    """
+    try:
+        document = json.loads(data)
+    except (ValueError, RecursionError) as error:
+        raise StateDamagedError(path=where, why=str(error), version=version) from error
+    if not isinstance(document, dict):
+        raise StateDamagedError(path=where, why="it is no JSON object", version=version)
+    return StoredDocument(document, version)
+
+
+def readable_documents(
+    keys: Iterable[str], read: Callable[[str], StoredDocument | None]
+) -> dict[str, StoredDocument]:
+    """Read the documents of a listing. A damaged one is left out with a warning: it must hide no other."""
+    found = {}
+    for key in keys:
+        try:
+            if stored := read(key):
+                found[key] = stored
+        except StateDamagedError as error:
+            warn_once(error.message)
+    return found
+
+
+def busy_error(key: str, who: str) -> BusyError:
+    """Return the error for a key that `who` holds."""
+    return BusyError(job=PurePosixPath(key).stem, evidence=[who] if who else [])
+
+
+def this_process() -> str:
+    """Return the machine, pid and command of this process. Options are left out, as they may hold secrets."""
+    words = takewhile(re.compile(r"\w[\w.-]*").fullmatch, sys.argv[1:3])
+    return f"{os.uname().nodename}, pid {os.getpid()}: {' '.join(['cw-snapshot', *words])}"
