@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -57,7 +57,10 @@ def agent_command(
         from cw_snapshot.coordinator.node.server import serve
         from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 
-        identity = TlsIdentity(authority, certificate, key)
+        identity = TlsIdentity(authority, certificate, key).for_node(node)
+        if identity.node != node:
+            note(f"this node is {identity.node}, as in its certificate, and not {node}")
+        node = identity.node
         server = serve(Agent(node, context.settings), listen, identity, lambda: None)
     else:
         from cw_snapshot.coordinator.node.operations.cleanup import recover_dead_operations

@@ -21,6 +21,7 @@ from typing import Any
 
 import grpc
 
+from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
@@ -34,7 +35,6 @@ from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.protocol.tls import COORDINATOR
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket

@@ -1,83 +1,218 @@
-"""Mutual TLS between the coordinator and the agents."""
+"""Mutual TLS between the coordinator and the agents. The files may be replaced while they are in use."""
 
 from __future__ import annotations
 
+import codecs
 import stat
-from dataclasses import dataclass
+import threading
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import grpc
 from cryptography import x509
-from cryptography.hazmat.primitives import serialization
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.x509.oid import NameOID
 
+from cw_snapshot._certificates import hosts_of, is_signed_by
 from cw_snapshot.coordinator.input_files import KEY
 from cw_snapshot.coordinator.trusted_paths import check_file, warn_once
 from cw_snapshot.errors import CwError, ExitCode
-
-COORDINATOR = "cw-snapshot-coordinator"
-"""Common name of certificates that may command agents. A node's own certificate may not: a compromised node
-must not command the others."""
 
 
 class CertificateError(CwError):
     """{path} can't be used: {why}
 
-    Fix: `cw-snapshot lab up` makes certificates for a lab; on a cluster see docs/guides/cluster.md.
+    Fix: docs/guides/cluster.md says how to issue and renew a cluster's certificates.
     """
 
     code = "certificate"
     exit_code = ExitCode.USAGE
 
 
+@dataclass(frozen=True)
+class TlsFiles:
+    """The content of an identity's three files at one time, after it was checked."""
+
+    content: tuple[bytes, ...] = field(repr=False)
+    """Of the authority, the certificate and the key."""
+    authorities: list[x509.Certificate]
+    """All that we trust; two while one replaces the other."""
+    certificate: x509.Certificate
+    signer: x509.Certificate | None
+    """The authority of ours that signed our certificate. Our peers may trust one that we don't."""
+
+    @property
+    def authority(self) -> x509.Certificate:
+        """The authority whose expiry ends this identity's use."""
+        return self.signer or max(self.authorities, key=lambda one: one.not_valid_after_utc)
+
+    @cached_property
+    def client(self) -> grpc.ChannelCredentials:
+        authority, certificate, key = self.content
+        return grpc.ssl_channel_credentials(authority, private_key=key, certificate_chain=certificate)
+
+    @cached_property
+    def server(self) -> grpc.ServerCertificateConfiguration:
+        authority, certificate, key = self.content
+        return grpc.ssl_server_certificate_configuration([(key, certificate)], authority)
+
+
+_in_use: dict[TlsIdentity, TlsFiles] = {}
+_reloading = threading.Lock()
+
+
 @dataclass(frozen=True, slots=True)
 class TlsIdentity:
-    """The PEM files of our certificate, its key, and the authority that we trust. Only root may
+    """The PEM files of our certificate, its key, and the authorities that we trust. Only root may
     read the key.
     """
 
     authority: Path
     certificate: Path
     key: Path
+    node: str = ""
+    """For an agent: the name that its certificate must have."""
 
-    def check(self) -> None:
-        """Check the files before gRPC uses them, because gRPC would only say that nobody answers.
+    def check(self) -> TlsFiles:
+        """Read and check the files before gRPC uses them, because gRPC would only say that nobody answers.
 
         :raises CertificateError: a file is invalid or has expired.
         """
-        for path in (self.authority, self.certificate):
+        content = self._content()
+        while True:
             try:
-                first = x509.load_pem_x509_certificates(_read(path))[0]
-            except ValueError as error:
-                raise CertificateError(path=path, why="it is no certificate in PEM form") from error
-            begin, end = first.not_valid_before_utc, first.not_valid_after_utc
+                return self._parse(content)
+            except CertificateError:
+                if content == (content := self._content()):  # or they were just being replaced
+                    raise
+
+    def current(self) -> TlsFiles:
+        """Return the content of the files. While they are bad or half-written, warn, and return what this
+        process last found good. The result is the same object until it changes.
+
+        :raises CertificateError: the files were never good, or what was good has expired.
+        """
+        with _reloading:
+            old = _in_use.get(self)
+            try:
+                if old is None or self._content() != old.content:
+                    _in_use[self] = self.check_successor()
+            except CwError as error:
+                if old is None:
+                    raise
+                warn_once(f"{error.message}; the certificates that were loaded before stay in use")
+            self._check_dates(found := _in_use[self])
+            return found
+
+    def check_successor(self) -> TlsFiles:
+        """As :meth:`check`, and refuse files of which only some were replaced for a new authority."""
+        new, old = self.check(), _in_use.get(self)
+        if old and old.signer and not new.signer:
+            raise CertificateError(path=self.certificate, why=f"no authority in {self.authority} signed it")
+        return new
+
+    def for_node(self, node: str) -> TlsIdentity:
+        """Return this identity for the agent of a node. If the certificate has only the long form of that
+        host name, or only the short one, the result has that form: coordinators can reach it by no other.
+
+        :raises CertificateError: the certificate is another node's, or a file is invalid.
+        """
+        names = _names(self.check().certificate)
+        short = {one: one.partition(".")[0] for one in (*names, node)}
+        forms = [
+            one for one in names if (one == short[node] or node == short[one]) and not short[one].isdigit()
+        ]
+        named = replace(self, node=forms[0] if len(forms) == 1 and not _covers(names, node) else node)
+        named.check()
+        return named
+
+    def server(self) -> grpc.ServerCredentials:
+        """Return credentials that give each new connection what :meth:`current` last returned. Somebody must
+        call that regularly: a handshake does not wait for the disk.
+        """
+        given = self.current()
+
+        def changed() -> Any:
+            """Return the configuration for new connections, or None to keep the last."""
+            nonlocal given
+            before, given = given, _in_use[self]
+            return None if given is before else given.server
+
+        return grpc.dynamic_ssl_server_credentials(given.server, changed, require_client_authentication=True)
+
+    def client(self) -> grpc.ChannelCredentials:
+        """Return the credentials of :meth:`current`. A channel keeps those that it was opened with, so a
+        long-lived caller opens a new channel when this returns another object.
+        """
+        return self.current().client
+
+    def _content(self) -> tuple[bytes, ...]:
+        return tuple(map(read_pem, (self.authority, self.certificate, self.key)))
+
+    def _parse(self, content: tuple[bytes, ...]) -> TlsFiles:
+        authorities = _certificates(self.authority, content[0])
+        chain = _certificates(self.certificate, content[1])
+        signers = [one for one in authorities if any(is_signed_by(link, one) for link in chain)]
+        signer = max(signers, key=lambda one: one.not_valid_after_utc, default=None)
+        self._check_dates(found := TlsFiles(content, authorities, chain[0], signer))
+        try:
+            key = serialization.load_pem_private_key(content[2], None)
+        except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # TypeError: it has a password
+            raise CertificateError(path=self.key, why="it is no open private key in PEM form") from error
+        if key.public_key() != chain[0].public_key():
+            raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
+        if self.node and not _covers(names := _names(chain[0]), self.node):
+            why = f"it is for {', '.join(names) or 'no host'}, but this node's name (--node) is {self.node}"
+            raise CertificateError(path=self.certificate, why=why)
+        if self.key.stat().st_mode & stat.S_IROTH:
+            warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
+        return found
+
+    def _check_dates(self, found: TlsFiles) -> None:
+        for path, one in ((self.authority, found.authority), (self.certificate, found.certificate)):
+            begin, end = one.not_valid_before_utc, one.not_valid_after_utc
             if not begin <= datetime.now(UTC) <= end:
                 why = f"it is valid from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC, and not now"
                 raise CertificateError(path=path, why=why)
-        try:
-            key = serialization.load_pem_private_key(_read(self.key), None)
-        except (ValueError, TypeError) as error:  # TypeError: it has a password
-            raise CertificateError(path=self.key, why="it is no open private key in PEM form") from error
-        if key.public_key() != first.public_key():
-            raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
-        if self.key.stat().st_mode & stat.S_IROTH:
-            warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
-
-    def server(self) -> grpc.ServerCredentials:
-        self.check()
-        pair = (_read(self.key), _read(self.certificate))
-        return grpc.ssl_server_credentials([pair], _read(self.authority), require_client_auth=True)
-
-    def client(self) -> grpc.ChannelCredentials:
-        self.check()
-        return grpc.ssl_channel_credentials(
-            _read(self.authority), private_key=_read(self.key), certificate_chain=_read(self.certificate)
-        )
 
 
-def _read(path: Path) -> bytes:
+def fingerprint(certificate: x509.Certificate) -> str:
+    """Return a certificate's SHA-256, by which machines compare the authorities that they trust."""
+    return certificate.fingerprint(hashes.SHA256()).hex()
+
+
+def common_names(certificate: x509.Certificate) -> list[str]:
+    return [str(one.value) for one in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+
+
+def _names(certificate: x509.Certificate) -> list[str]:
+    """Return the names that gRPC compares a server's with: the common name counts only without others."""
+    return hosts_of(certificate) or common_names(certificate)
+
+
+def _covers(names: list[str], node: str) -> bool:
+    node = node.lower().removesuffix(".")
+    return any(one.lower().removesuffix(".") in (node, f"*.{node.partition('.')[2]}") for one in names)
+
+
+def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
+    try:
+        found = x509.load_pem_x509_certificates(pem)
+    except ValueError as error:
+        raise CertificateError(path=path, why="it is no certificate in PEM form") from error
+    if pem.count(b"-----BEGIN ") > pem.count(b"-----END "):
+        raise CertificateError(path=path, why="it ends in the middle of a certificate")
+    return found
+
+
+def read_pem(path: Path) -> bytes:
+    """Read a certificate or key, after checking who may have written it."""
     try:
         check_file(path)
-        return KEY.read(path)
+        return KEY.read(path).removeprefix(codecs.BOM_UTF8)
     except OSError as error:
         raise CertificateError(path=path, why=error.strerror) from error

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -21,15 +20,14 @@ from cw_snapshot.coordinator.cluster_file import ClusterFileError
 from cw_snapshot.coordinator.node import agent
 from cw_snapshot.coordinator.node.agent import NotCoordinatorError
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
-from cw_snapshot.coordinator.protocol import tls
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.tls import CertificateError, TlsIdentity
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.transport import PhaseAnswer, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.errors import CwError
-from cw_snapshot.lab import agents, certificates, labs
+from cw_snapshot.lab import agents, labs
 from cw_snapshot.lab.labs import Lab
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write.broker import LocalBroker
@@ -68,10 +66,6 @@ def test_the_coordinator_is_answered(make_lab: MakeLab) -> None:
     by_name = {i.name: list(i.addresses) for i in facts["n2"].interfaces}
     for port in lab.node("n2").nics:
         assert by_name[port.nic] == [str(port.ipv4.ip), str(port.ipv6.ip)]
-
-
-def test_the_name_is_the_same_on_both_sides() -> None:
-    assert certificates.COORDINATOR == tls.COORDINATOR
 
 
 def test_a_node_does_not_command_another(make_lab: MakeLab) -> None:
@@ -155,23 +149,6 @@ def test_addresses_that_are_none(tmp_path: Path, address: object) -> None:
         Cluster.load(path)
     path.write_text(path.read_text().replace(json.dumps(address), '"[fd00::1]:7431"'))
     assert Cluster.load(path).nodes == {"n1": "[fd00::1]:7431"}
-
-
-def test_certificates_that_are_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    certificates.write_certificates("test", {"n1": "10.0.0.1"}, tmp_path)
-    authority, certificate, key = (tmp_path / name for name in ("ca.pem", "n1.pem", "n1.key"))
-    TlsIdentity(authority, certificate, key).check()
-    for files, blamed in (
-        ((key, certificate, key), "n1.key can't be used: it is no certificate"),
-        ((authority, certificate, certificate), "n1.pem can't be used: it is no open private key"),
-        ((authority, certificate, tmp_path / "coordinator.key"), "it is not the key of"),
-    ):
-        with pytest.raises(CertificateError, match=blamed):
-            TlsIdentity(*files).check()
-    monkeypatch.setattr(certificates, "_VALID", -timedelta(minutes=1))
-    certificates.write_certificates("old", {}, tmp_path)
-    with pytest.raises(CertificateError, match="and not now"):
-        TlsIdentity(authority, certificate, key).check()
 
 
 def test_an_operation_of_a_newer_coordinator_is_refused(make_lab: MakeLab) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import grpc
 import pytest
 
+from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator import state
 from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.protocol.epochs import Epochs
-from cw_snapshot.coordinator.protocol.tls import COORDINATOR
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
 from cw_snapshot.coordinator.settings import Settings

@@ -1,0 +1,1 @@
+../../api/cw_snapshot/_certificates.py
