@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement
 from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError
+from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -60,6 +61,7 @@ def new_record(
         labels=with_allocation_labels(before.get("labels", {}), os.environ),
         restored_from=commit.snapshot,
         first_started=first_start_of(before),
+        first_nodes=first_nodes_of(summary.get("cluster_job") or {}),
         former_addresses=placed.placement.former,
         redirects=placed.placement.redirects,
         ends=allocation_end(os.environ),

@@ -60,6 +60,7 @@ class ClusterJobJson(JobFields, total=False):
     stop_asked: bool
     leaving: list[str]
     first_started: str
+    first_nodes: list[str]
 
 
 class LeaseJson(TypedDict):

@@ -82,6 +82,10 @@ class ClusterJob:
     """For a restored job, when `cw-snapshot run` first started it, in UTC and ISO 8601. Empty if unknown."""
     start_findings: list[dict[str, Any]] = field(default_factory=list)
     """The findings of the preflight checks when the job's trees were started, each as a JSON object."""
+    first_nodes: list[str] = field(default_factory=list)
+    """The node on which each tree was started, by whose addresses the job knows it. Empty until the job's
+    first restore or migration.
+    """
 
     @property
     def may_run_on(self) -> list[str]:
@@ -264,7 +268,7 @@ class ClusterJobStore:
 
     def save_migration(self, migration: OpenMigration) -> None:
         # Older versions fail at a field of `after` that they don't know.
-        after = {name: value for name, value in migration.after.items() if name != "start_findings"}
+        after = {k: v for k, v in migration.after.items() if k not in ("start_findings", "first_nodes")}
         with self._own_change():
             write_json(self._migration_path(migration.job), asdict(replace(migration, after=after)))
 
@@ -285,9 +289,8 @@ class ClusterJobStore:
         new nodes.
         """
         if outcome == "went" and self.open_migration(migration.job) and (now := self.find(migration.job)):
-            self.save(
-                replace(migration.job_after, stop_asked=now.stop_asked, start_findings=now.start_findings)
-            )
+            after = replace(migration.job_after, first_nodes=now.first_nodes or now.nodes)
+            self.save(replace(after, stop_asked=now.stop_asked, start_findings=now.start_findings))
         self.save_migration(replace(migration, verdict=outcome))
 
     def close_migration(self, job: str) -> None:

@@ -1,0 +1,141 @@
+"""Keep the addresses that a job remembers, such as MASTER_ADDR, leading to the right trees when it comes back
+to nodes that it ran on before (docs/internals/routes.md). No I/O.
+
+A job learns most addresses at its start, so those of a tree's *first node* belong to that tree for good.
+While another tree runs there they can't be redirected as a whole, because that tree must be reachable too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, pair_interfaces
+from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
+
+
+def first_nodes_of(job: ClusterJobJson) -> list[str]:
+    """Return the node on which each tree of a job was started. For a job that an older release has moved,
+    these are the oldest that are known.
+    """
+    return list(job.get("first_nodes") or job.get("nodes", ()))
+
+
+def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequence[str]) -> list[str]:
+    """Return `new`, a node for each tree, but where a spare is another tree's first node, that tree gets it
+    and leaves its own node to the tree for which the spare was meant. Trees that share a node stay together.
+
+    :param old: the nodes that the trees had until now.
+    """
+    nodes, spares, settled = list(new), set(new) - set(old), set[str]()
+    for tree, wanted in enumerate(first):
+        if wanted in spares and wanted not in settled and (present := nodes[tree]) not in settled:
+            settled.add(wanted)
+            if present != wanted:
+                nodes = [{wanted: present, present: wanted}.get(node, node) for node in nodes]
+    return nodes
+
+
+def listening_ports(listeners: Iterable[str], addresses: Iterable[str]) -> set[int]:
+    """Return the ports of those TCP listeners, given as ADDRESS:PORT, that one of `addresses` reaches."""
+    hosts = {host for a in addresses for host in (a, "::", "::" if ":" in a else "0.0.0.0")}
+    return {int(port) for host, _, port in (one.rpartition(":") for one in listeners) if host in hosts}
+
+
+def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
+    """Return ADDRESS:PORT of the TCP listeners among a tree's sockets."""
+    return [one["local"] for one in sockets if one["kind"] == "tcp" and one["state"] == "listening"]
+
+
+def keep_remembered(
+    placement: Placement, old: Sequence[OldTree], job: ClusterJobJson, interfaces: Mapping[str, Interfaces]
+) -> Placement:
+    """Return a placement in which the addresses of each tree's first node lead to that tree: all ports if the
+    job has left that node, else the TCP ports on which only that tree listens. Its notes say which addresses
+    reach another tree than before.
+
+    :param job: its `ClusterJob` at the take, as JSON.
+    :param interfaces: of each new node.
+    """
+    nodes = [tree.node for tree in placement.trees]
+    node_at = {a: node for node in nodes for each in interfaces[node].values() for a in each}
+    tree_at = {now: tree.tree for tree in reversed(placement.trees) for now in tree.own.values()}
+    listeners = [listeners_of(tree.sockets) for tree in old]
+
+    def ports(trees: Iterable[int], now: str) -> set[int]:
+        """Return the ports on which these trees will listen at their new address `now`."""
+        found: set[int] = set()
+        for tree in trees:
+            before = [a for a, to in placement.trees[tree].own.items() if to == now]
+            found |= listening_ports(listeners[tree], before)
+        return found
+
+    former, redirects = dict(placement.former), {tuple(r[:3]): r[3] for r in placement.redirects}
+    kept: dict[tuple[str, int], set[int]] = {}
+    shared: dict[tuple[str, int], set[int]] = {}
+    for address, tree, now in _first_addresses(placement, old, job, interfaces, tree_at):
+        own = ports([tree], now)
+        if (node := node_at.get(address)) is not None:
+            theirs = ports((t for t, n in enumerate(nodes) if n == node), address)
+            for port in sorted(own - theirs):
+                redirects.setdefault(("tcp", address, port), now)
+            leads = {port for port in own if redirects.get(("tcp", address, port)) == now}
+            kept.setdefault((node, tree), set()).update(leads)
+            shared.setdefault((node, tree), set()).update(own - leads)
+        elif (last := former.get(address, now)) != now:  # another tree has run there since
+            former[address] = now
+            for port in sorted(ports([tree_at[last]] if last in tree_at else [], last) - own):
+                redirects.setdefault(("tcp", address, port), last)
+
+    notes = [displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
+    passed_on = {
+        (node, tree): None
+        for address, now in placement.peers.items()
+        if (node := node_at.get(address)) and now != address and (tree := tree_at.get(now)) is not None
+        if nodes[tree] != node and (node, tree) not in kept and ports([tree], now)
+    }
+    notes += [
+        f"tree {tree} ran on {node} for a time: if it announced that address then, "
+        f"new connections to it now reach tree {nodes.index(node)}"
+        for node, tree in passed_on
+    ]
+    return replace(placement, former=former, redirects=[[*k, to] for k, to in redirects.items()], notes=notes)
+
+
+def _first_addresses(
+    placement: Placement,
+    old: Sequence[OldTree],
+    job: ClusterJobJson,
+    interfaces: Mapping[str, Interfaces],
+    tree_at: Mapping[str, int],
+) -> Iterator[tuple[str, int, str]]:
+    """Yield the known addresses of the first nodes that trees are not on: each with its tree, and that tree's
+    new address.
+    """
+    known = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
+    found: dict[str, tuple[int, str]] = {}
+    if not job.get("first_nodes"):  # an older release has moved it, so any earlier address may be the first
+        for address in job.get("former_addresses", {}):
+            if (now := placement.peers.get(address, "")) in tree_at:
+                found[address] = tree_at[now], now
+    for tree, first in zip(placement.trees, first_nodes_of(job), strict=False):
+        for address, now in pair_interfaces(known.get(first, {}), interfaces[tree.node]).items():
+            found.setdefault(address, (tree.tree, now))
+    return ((address, tree, now) for address, (tree, now) in found.items() if address != now)
+
+
+def displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[int]) -> str:
+    """Say what still reaches a tree at the addresses of its first node, on which another tree now runs.
+
+    :param kept: the TCP ports that are redirected to it.
+    :param shared: those on which it listens too, but which lead to another tree.
+    """
+    name = " (MASTER_ADDR)" if tree == 0 else ""
+    text = f"the job knows tree {tree} by the address of {node}{name}, where another tree now runs: "
+    if ports := ", ".join(map(str, sorted(kept))):
+        text += f"only TCP port {ports} there leads to tree {tree}, for every process on the job's nodes"
+    else:
+        text += f"new connections to it no longer reach tree {tree}"
+    if ports := ", ".join(map(str, sorted(shared))):
+        text += f"; both listen on port {ports}, which reaches the other tree"
+    return f"{text}. With tree {tree} on {node}, all ports would reach it"
