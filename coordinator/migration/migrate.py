@@ -145,6 +145,12 @@ class _Migration:
         facts = executor.connect(job.id, self._nodes)
         executor.fit_pause_limit(job.id, job.nodes, moving=True)
         self._rerouting = Rerouting(job, moves, executor.interfaces)
+        for tree in set(self._rerouting.displaced.values()):
+            if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
+                self._rerouting.keep_ports(tree, listeners)
+        self._ports_of_others = executor.ports_of_others(
+            job.id, self._rerouting.kept_ports({}), list(moves.values())
+        )
         report.operation = executor.op.id if executor.op else None
         participants = [*self._before, *(self._after[tree] for tree in self._to)]
         node_requests = self._node_requests(facts)
@@ -224,6 +230,13 @@ class _Migration:
             self._findings = self._rerouting.findings(
                 {t: f["outline"]["sockets"] for t, f in planned.items()}
             )
+            what, fix = (
+                "the job's connections would be mixed up with another program's",
+                "choose another node",
+            )
+            self._findings += [
+                Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
+            ]
             self._update_report()
             if bad := remaining_refusals(self._report.findings, force=self._request.force):
                 raise MigrationRefusedError(bad)

@@ -11,9 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
+from itertools import chain
 from typing import Any
 
 from cw_snapshot.coordinator.operations.placement import Interfaces, pair_interfaces
+from cw_snapshot.coordinator.operations.remembered_addresses import listening_ports
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -70,6 +72,38 @@ class Rerouting:
         self._retired = sorted(taken & set(job.former_addresses))
         self._former = {a: self._new_address(to) for a, to in job.former_addresses.items() if a not in taken}
         self._surveyed: _RoutingInputs | None = None
+        self._listeners: dict[int, Sequence[str]] = {}
+
+    @property
+    def displaced(self) -> dict[str, int]:
+        """The addresses of destinations that were the first node of a tree that stays, with that tree. A
+        restore has redirected them to it as a whole, which can't go on.
+        """
+        job = self._job
+        staying = reversed([(tree, node) for tree, node in enumerate(job.nodes) if node not in self._moves])
+        tree_at = {address: tree for tree, node in staying for address in self._addresses[node]}
+        # If an older release has moved the job, any earlier node may be the first.
+        return {
+            address: tree
+            for address in self._retired
+            if (tree := tree_at.get(job.former_addresses[address])) is not None
+            if not job.first_nodes or address in self._addresses.get(job.first_nodes[tree], ())
+        }
+
+    def keep_ports(self, tree: int, listeners: Sequence[str]) -> None:
+        """Keep these TCP listeners of a :attr:`displaced` tree reachable at its first node's addresses."""
+        self._listeners[tree] = listeners
+
+    def kept_ports(self, sockets: Sockets) -> list[Redirect]:
+        """Return the redirections for :meth:`keep_ports`, but for ports that the arriving tree has."""
+        arriving = {(self._new[a], port) for kind, a, port in self._ports(sockets) if kind == "tcp"}
+        return [
+            Redirect("tcp", address, port, to)
+            for address, tree in self.displaced.items()
+            for to in [self._job.former_addresses[address]]
+            for port in sorted(listening_ports(self._listeners.get(tree, ()), [to]))
+            if (address, port) not in arriving
+        ]
 
     def _new_address(self, address: str) -> str:
         return self._new.get(address, address)
@@ -82,14 +116,18 @@ class Rerouting:
         """Return findings about the sockets and addresses that the migration would break."""
         found = [finding for tree in sockets for finding in self._findings(tree, sockets)]
         if lost := [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]:
+            ports = ", ".join(map(str, sorted({one.port for one in self.kept_ports(sockets)})))
+            unknown = 0 in self.displaced.values() and 0 not in self._listeners  # its agent is too old
             found.append(
                 Finding(
                     "former-node",
-                    Severity.WARNING,
+                    Severity.REFUSAL if unknown else Severity.WARNING,
                     "other ranks ran on the destination before the job was restored: new connections to "
-                    "their old address will no longer reach them",
+                    "their old address will no longer reach them"
+                    + (f", except those to TCP port {ports}" if ports else ""),
                     ", ".join(f"{a} leads to {self._job.former_addresses[a]}" for a in lost),
-                    "if the job still dials that address, for example as MASTER_ADDR, choose another node",
+                    "if the job dials other ports of that address, for example of MASTER_ADDR, choose "
+                    "another node, or first migrate those ranks back to this one",
                 )
             )
         return list(dict.fromkeys(found))
@@ -194,7 +232,7 @@ class Rerouting:
                 self._job,
                 nodes=[self._moves.get(node, node) for node in self._job.nodes],
                 former_addresses=self._former,
-                redirects=_listed(self._redirects(ports)),
+                redirects=_listed(chain(self._redirects(ports), self.kept_ports(sockets))),
                 aliases=_listed(self._aliases(ports)),
             )
             outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
@@ -215,7 +253,9 @@ class Rerouting:
         before = [Redirect(*each) for each in self._job.redirects]
         # A UDP redirect leads to the port's alias, which never changes.
         yield from (r for r in before if r.kind == "udp" or r.to not in self._new)
-        fresh = []
+        fresh, job = [], self._job
+        returning = (a for a, b in zip(job.first_nodes, job.nodes, strict=False) if self._moves.get(b) == a)
+        homes = {address for node in returning for address in self._addresses[node]}
         for kind, address, port in ports:
             former = [a for a, to in self._job.former_addresses.items() if to == address]
             if kind == "udp":
@@ -223,7 +263,8 @@ class Rerouting:
                 continue
             known = [r.address for r in before if (r.kind, r.to, r.port) == (kind, address, port)]
             new = self._new[address]
-            if known[:1] != [new]:  # else it is back where the job has always known it
+            # Else it is back where the job has always known it.
+            if known[:1] != [new] or (job.first_nodes and new not in homes):
                 yield from (Redirect(kind, a, port, new) for a in known)
                 fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
                 fresh.append(Redirect(kind, address, port, new))

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import TopicHandler
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
-FOR_USERS = (topics.CACHE, topics.REMOVE, topics.SOCKETS)
+FOR_USERS = (topics.CACHE, topics.LISTENERS, topics.REMOVE, topics.SOCKETS)
 """The kinds of question that an agent also answers when the coordinator acts for a user other than root. The
 coordinator checks that the job belongs to that user; before removing a job's records, the agent checks again.
 """
@@ -46,6 +46,10 @@ def _handler(topic: str) -> TopicHandler[Any, JsonObject]:
         from cw_snapshot.coordinator.node import lease_witness
 
         return topics.LEASE.answered_by(lease_witness.answer)
+    if topic == topics.LISTENERS:
+        from cw_snapshot.coordinator.node.jobs import listeners
+
+        return topics.LISTENERS.answered_by(listeners.answer)
     if topic == topics.REMOVE:
         from cw_snapshot.coordinator.records.jobs import removal
 

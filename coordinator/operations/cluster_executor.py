@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from cw_snapshot.coordinator.cache.repository import CachedRepository
 from cw_snapshot.coordinator.cluster import leases
@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, participant_names
+from cw_snapshot.coordinator.operations.remembered_addresses import keep_remembered, listening_ports
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.epochs import Epochs
@@ -49,7 +50,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of, summary_of_records
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
-from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion, TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -282,7 +283,10 @@ class ClusterExecutor(Executor):
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]
     ) -> dict[str, list[FindingJson]]:
-        return without_inner_connections(findings, self.job(job).former_addresses)
+        known = self.job(job)
+        findings = without_inner_connections(findings, known.former_addresses)
+        ports = {f"{address}:{port}": to for kind, address, port, to in known.redirects if kind == "tcp"}
+        return without_inner_connections(findings, ports) if ports else findings
 
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
         job = self.job(report.job)
@@ -409,7 +413,42 @@ class ClusterExecutor(Executor):
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
         gpu = any("gpu" in tree for _, tree in taken)
         outside = resets.external_connections([tree.sockets for tree in old])
-        return RestorePlacement(nodes, 0, placement.after_migrations(job), gpu, outside=outside)
+        placement = placement.after_migrations(job, old)
+        if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
+            placement = keep_remembered(placement, old, job, self.interfaces)
+            if evidence := self.ports_of_others(commit.job, placement.redirects, nodes):
+                error = PlacementError(nodes=", ".join(self.nodes), evidence=evidence)
+                error.fix = "end that program, or give each tree the node on which it was started."
+                raise error
+        return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
+
+    def listeners(self, job: str, node: str, tree: int | None = None) -> list[str] | None:
+        """Return ADDRESS:PORT of the TCP listeners of one tree, or of all processes on a node that the job
+        does not run on. None if the node's agent is too old to tell.
+        """
+        try:
+            question = ListenersQuestion(job=job, tree=tree)
+            return self._clients[node].ask(topics.LISTENERS, question)["listeners"]
+        except CwError as error:
+            if error.code not in ("unknown-topic", "agent-too-old", "not-permitted"):
+                raise
+        return None
+
+    def ports_of_others(
+        self, job: str, redirects: Sequence[Sequence[Any]], nodes: Sequence[str]
+    ) -> list[str]:
+        """Return a line for each redirected TCP port at which another program listens on one of the nodes
+        that the job is about to enter. That program would lose its connections to the job.
+        """
+        node_at = {a: n for n, nics in self.interfaces.items() for each in nics.values() for a in each}
+        ports = [(node_at.get(a, ""), a, port) for kind, a, port, _ in redirects if kind == "tcp"]
+        asked = {node for node, _, _ in ports}.intersection(nodes)
+        there = answers_of(ask_all({node: partial(self.listeners, job, node) for node in asked}))
+        taken = {(n, port) for n, a, port in ports if port in listening_ports(there.get(n) or (), [a])}
+        return [
+            f"another program listens on port {port} of {node}, where the job expects one of its own trees"
+            for node, port in sorted(taken)
+        ]
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
         outcome = done.barrier.outcome
@@ -430,12 +469,12 @@ def without_inner_connections(
 
     :param findings: by tree.
     :param former: maps the addresses that the job had before earlier restores to its present ones. A socket
-        that dialled one still shows it.
+        that dialled one still shows it. A key may also be ADDRESS:PORT.
     """
 
     def now(endpoint: str) -> str:
         host, _, port = endpoint.rpartition(":")
-        return f"{former.get(host, host)}:{port}"
+        return f"{former.get(endpoint) or former.get(host, host)}:{port}"
 
     def ends(finding: FindingJson) -> tuple[str, str]:
         """Return both ends of the connection that a finding is about. Its evidence text ends with `LOCAL ->

@@ -84,8 +84,10 @@ class Placement:
     """
     redirects: list[list[Any]] = field(default_factory=list)
     """The job's ports that earlier migrations moved to another node: protocol, old address, port, and the
-    address to which new connections go.
+    address to which new connections go. So are the ports of a tree on whose first node another tree runs.
     """
+    notes: list[str] = field(default_factory=list)
+    """Tells the user of addresses that the job may remember, and that now reach another tree."""
 
     @property
     def redirect_table(self) -> dict[str, str]:
@@ -94,22 +96,28 @@ class Placement:
         """
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
-    def after_migrations(self, job: ClusterJobJson) -> Placement:
+    def after_migrations(self, job: ClusterJobJson, old: Sequence[OldTree] = ()) -> Placement:
         """Return a copy of this placement that also redirects the ports that earlier migrations moved to
         other nodes, since the job's processes still connect to those ports at their original addresses.
 
         :param job: its `ClusterJob` at the take, as JSON.
+        :param old: its trees, whose open connections to those ports get the real addresses.
         """
         aliases = {tuple(alias[:3]): alias[3] for alias in job.get("aliases", ())}
         ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.get("redirects", ())]
         used = {address for tree in self.trees for address in tree.own.values()}
-        found = []
+        # A connection that a restore's table redirected shows the dialled end, which no tree really has.
+        sockets = [socket for tree in old for socket in tree.sockets if socket["kind"] == "tcp"]
+        dialled = {socket["remote"] for socket in sockets} - {socket["local"] for socket in sockets}
+        found, endpoints = [], dict(self.endpoints)
         for kind, address, port, then in (*ports, *job.get("aliases", ())):
             now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
+            if now and kind == "tcp" and f"{address}:{port}" in dialled:
+                endpoints[f"{address}:{port}"] = now
             # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
             if now not in (None, address) and (kind == "tcp" or address not in used):
                 found.append([kind, address, port, now])
-        return replace(self, redirects=found)
+        return replace(self, redirects=found, endpoints=endpoints)
 
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:

@@ -38,7 +38,7 @@ def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequenc
 
 def listening_ports(listeners: Iterable[str], addresses: Iterable[str]) -> set[int]:
     """Return the ports of those TCP listeners, given as ADDRESS:PORT, that one of `addresses` reaches."""
-    hosts = {host for a in addresses for host in (a, "::", "::" if ":" in a else "0.0.0.0")}
+    hosts = {host for a in addresses for host in (a, "::", "::" if ":" in a else "0.0.0.0")}  # noqa: S104
     return {int(port) for host, _, port in (one.rpartition(":") for one in listeners) if host in hosts}
 
 
@@ -87,7 +87,7 @@ def keep_remembered(
             for port in sorted(ports([tree_at[last]] if last in tree_at else [], last) - own):
                 redirects.setdefault(("tcp", address, port), last)
 
-    notes = [displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
+    notes = [_displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
     passed_on = {
         (node, tree): None
         for address, now in placement.peers.items()
@@ -118,13 +118,15 @@ def _first_addresses(
         for address in job.get("former_addresses", {}):
             if (now := placement.peers.get(address, "")) in tree_at:
                 found[address] = tree_at[now], now
+    had = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
     for tree, first in zip(placement.trees, first_nodes_of(job), strict=False):
         for address, now in pair_interfaces(known.get(first, {}), interfaces[tree.node]).items():
-            found.setdefault(address, (tree.tree, now))
+            if address in had:  # else it is another cluster's node of the same name
+                found.setdefault(address, (tree.tree, now))
     return ((address, tree, now) for address, (tree, now) in found.items() if address != now)
 
 
-def displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[int]) -> str:
+def _displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[int]) -> str:
     """Say what still reaches a tree at the addresses of its first node, on which another tree now runs.
 
     :param kept: the TCP ports that are redirected to it.

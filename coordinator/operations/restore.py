@@ -195,6 +195,7 @@ def _fill_report(placed: RestorePlacement, done: OperationResult, report: Restor
         {"tree": t.tree, "from": t.old_node, "to": t.node, "addresses": t.own}
         for t in (placed.placement.trees if placed.placement else ())
     ]
+    report.notes += placed.placement.notes if placed.placement else []
     for participant in participant_names(placed.nodes):
         report.node_facts[participant] = facts = _restored_tree(done, participant)
         report.notes += [

@@ -20,11 +20,13 @@ from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of, return_to_first_nodes
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
 from cw_snapshot.coordinator.records.operations.abort import abort_takes_and_migrations
 from cw_snapshot.coordinator.recovery.failure_detector import BY_LEASE, FailureDetector, NodeLossReport
@@ -56,6 +58,9 @@ _TRY_OLDER_SNAPSHOT = ("restore-aborted", "files-differ")
 if the take caught the job in the middle of writing a checkpoint file, that file will never match the snapshot
 (docs/guides/files.md).
 """
+_NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
+"""The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
+_RETURNS = ", by whose address the job knows it"
 _SLOW_STORE_TIMEOUT = timedelta(minutes=2)
 
 
@@ -196,8 +201,8 @@ class Recovery:
             with replacement.acquire(dead, named, found.survey, self._request.drain) as spares:
                 self._timer.lap("spares")
                 nodes = [spares.get(node, node) for node in job.nodes]
-                report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(nodes)]
                 commit, restored = commits[0], None
+                self._note_trees(job, _preferred_nodes(job, commit, nodes), nodes)
                 if not plan_only:
                     self._kill_and_fence(found)
                     self._clear_old_stop(found)
@@ -206,6 +211,15 @@ class Recovery:
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
         self._timer.time_redone(job, commit)
         return restored
+
+    def _note_trees(self, job: ClusterJob, chosen: Sequence[str], nodes: Sequence[str]) -> None:
+        """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
+        self._report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(chosen)]
+        self._report.notes = [note for note in self._report.notes if not note.endswith(_RETURNS)] + [
+            f"tree {tree} returns to {node}{_RETURNS}"
+            for tree, node in enumerate(chosen)
+            if node != nodes[tree] == job.nodes[tree]
+        ]
 
     @contextmanager
     def _sources(self, found: NodeLossReport) -> Iterator[RecoverySources]:
@@ -338,12 +352,16 @@ class Recovery:
             lease=found.lease.term if found.lease else None,
         )
         deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
+        chosen = _preferred_nodes(found.loss.job, commit, nodes)
         while True:
             try:
-                site = ClusterExecutor(self._store, self._settings, nodes, self._cluster)
+                self._note_trees(found.loss.job, chosen, nodes)
+                site = ClusterExecutor(self._store, self._settings, chosen, self._cluster)
                 return restore(request, site, repository, self._progress)
             except CwError as error:
-                if error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
+                if error.code in _NODE_DOES_NOT_FIT and chosen != list(nodes):
+                    chosen = list(nodes)  # a surviving tree may need files that only its node has
+                elif error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
                     self._report.notes.append(f"the job has no lease any more: {error.message}")
                     request = replace(request, lease=timedelta())
                 elif error.code != "busy" or time.monotonic() > deadline:
@@ -358,6 +376,12 @@ class Recovery:
         report.notes += restored.notes
         for tree, facts in zip(report.trees, restored.node_facts.values(), strict=True):
             tree["source_bytes"] = facts.get("source_bytes")
+
+
+def _preferred_nodes(job: ClusterJob, commit: Commit, nodes: Sequence[str]) -> list[str]:
+    """Return `nodes`, but with each spare given to the tree that was started on it."""
+    first = first_nodes_of(summary_of(commit).get("cluster_job") or {})
+    return return_to_first_nodes(first[: len(nodes)], job.nodes, nodes)
 
 
 def _advice(error: CwError, job: str) -> str:

@@ -164,3 +164,33 @@ def test_restored_by_criu_alone(talk: Talk) -> None:
     go.touch()
     talk.flows()
     assert [script.poll() for script in scripts] == [None, None]
+
+
+def test_the_masters_address_survives_a_return_to_its_node(engine: Engine, make_lab: MakeLab) -> None:
+    talk = Talk(engine, make_lab(nodes=3, nics=1))
+    talk.start("n1,n2")
+    for name, (dead, nodes) in enumerate((("n1", ["n3", "n2"]), ("n2", ["n1", "n3"])), 1):
+        talk.take()
+        talk.lab.kill(dead)
+        report = engine.ok("recover", "talk", "--wait", "100s", "--json").json
+        assert [tree["to"] for tree in report["trees"]] == nodes
+        talk.lab.revive(dead)
+        talk.dial(str(name))
+    assert "tree 0 returns to n1" in " ".join(report["notes"])
+
+    snapshot = talk.move("n3,n2")
+    listen = 'import socket; s = socket.create_server(("", 9000)); print(flush=True); input()'
+    neighbour = [*namespaces.command_prefix(talk.lab.node("n1").namespace), sys.executable, "-c", listen]
+    with subprocess.Popen(neighbour, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout is not None and other.stdout.readline()
+        refused = [engine.run("migrate", "talk", "--from", "n2", "--to", "n1")]
+        talk.kill()
+        refused.append(engine.run("restore", snapshot, "--nodes", "n3,n1"))
+        other.kill()
+    assert all(one.code == 3 and "listens on port 9000 of n1" in one.err for one in refused), refused
+
+    talk.restore(snapshot, "n3,n1")
+    talk.dial("3")
+    talk.move("n3,n2")  # with the connection that was redirected
+    engine.ok("migrate", "talk", "--from", "n2", "--to", "n1")
+    talk.dial("4")

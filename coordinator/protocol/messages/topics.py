@@ -55,6 +55,16 @@ class SocketsAnswer(TypedDict):
     sockets: int
 
 
+class ListenersQuestion(JobQuestion):
+    tree: int | None
+    """None for all processes of the node."""
+
+
+class ListenersAnswer(TypedDict):
+    listeners: list[str]
+    """ADDRESS:PORT of each TCP listener."""
+
+
 class StartQuestion(JobQuestion):
     gpu: bool
     environment: dict[str, str]
@@ -97,6 +107,7 @@ class RemoveAnswer(TypedDict):
 
 
 SOCKETS: Topic[TreeQuestion, SocketsAnswer] = Topic("sockets")
+LISTENERS: Topic[ListenersQuestion, ListenersAnswer] = Topic("listeners")
 START: Topic[StartQuestion, StartAnswer] = Topic("start")
 TREES: Topic[JobQuestion, TreesAnswer] = Topic("trees")
 REMOVE: Topic[RemoveQuestion, RemoveAnswer] = Topic("remove")

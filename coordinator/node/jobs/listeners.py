@@ -1,0 +1,32 @@
+"""List TCP listeners. From them the coordinator decides which ports of an address can lead to a tree that no
+longer has it (docs/internals/routes.md).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cw_snapshot.coordinator.protocol.messages.topics import ListenersAnswer, ListenersQuestion
+from cw_snapshot.coordinator.records.jobs.local import tree_store, tree_stores
+from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_processes
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.kernel.net import tcp_diag
+
+
+def answer(_node: str, settings: Settings, question: ListenersQuestion) -> ListenersAnswer:
+    """Answer the coordinator's question `listeners`: those of one tree, or all of this node once the job's
+    ended trees have closed theirs.
+    """
+    job, tree, held = question["job"], question["tree"], set[str]()
+    if tree is None:
+        for store in tree_stores(settings.state_dir).values():
+            wait_for_remaining_processes(store, job)
+    else:
+        for member in trees.find(tree_store(settings.state_dir, tree).running(job).root_pid).living:
+            with suppress(procfs.ProcessGoneError):
+                held.update(one.target for one in procfs.descriptors(member.pid))
+    found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
+    wanted = (one for one in found if tree is None or f"socket:[{one.inode}]" in held)
+    return {"listeners": [f"{one.local}:{one.local_port}" for one in wanted]}
