@@ -24,6 +24,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.lab import agents, namespaces, network
 from cw_snapshot.lab.topology import MAX_NICS, MAX_NODES, LabNode, LabTopology, free_block
 from cw_snapshot.lab.topology import network as block_network
+from cw_snapshot.snapshot.native import tool
 
 FOLDER = Path("/run/cw-snapshot/labs")
 SCHEMA = "cw-snapshot/lab/1"
@@ -125,8 +126,8 @@ class Lab:
         network.connect(self.plan, self.node(node), on=True)
 
     def kill(self, node: str, *, confirmed: bool = True) -> None:
-        """Simulate a node's power loss: drop its network traffic, kill its processes and delete its agent's
-        cache of snapshot data.
+        """Simulate a node's power loss: drop its network traffic, kill its processes, and delete its
+        nftables tables and its agent's cache of snapshot data.
 
         :param confirmed: also report the node as fenced (confirmed dead), as a scheduler would.
         """
@@ -135,6 +136,8 @@ class Lab:
         self.isolate(node)  # first: a dead node sends no FIN
         namespaces.stop_processes(member.namespace)
         namespaces.kill_processes([member.namespace], _KILL_TIMEOUT)
+        with suppress(namespaces.IpFailedError):  # without nft it has none
+            namespaces.run([*namespaces.command_prefix(member.namespace), tool("nft"), "flush ruleset"])
         if confirmed:
             self._mark(node, "fenced", "the lab has cut its power")
         shutil.rmtree(agents.node_folder(self.folder, member) / "cache", ignore_errors=True)

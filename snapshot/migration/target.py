@@ -99,6 +99,7 @@ class _TargetRestore(TreeRestore):
             for d in (*self._files.decisions, *self._files.place_decisions)
             if d.creates and d.act is not FileAction.REDIRECT
         ]
+        self._files.reversible = True
         try:
             self.prepare(files.write_file, self._name)
         finally:

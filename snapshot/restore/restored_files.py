@@ -66,6 +66,8 @@ class RestoredFiles:
             moved = self._moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
             self.records = [replace(r, path=moved.get(r.path, r.path)) for r in self.records]
             self.places = [replace(p, path=moved.get(p.path, p.path)) for p in self.places]
+        self.reversible = False
+        """Whether every file that :meth:`prepare` replaces must be kept, because a migration may abort."""
         self.decisions: list[FileDecision] = []
         self.place_decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
@@ -158,7 +160,14 @@ class RestoredFiles:
             missing_paths.create_missing(self.places, places, notes, root)
             to = self._redirect_to
             return apply(
-                files, write_stored=from_store, redirect_to=to, tag=tag, notes=notes, own=own, root=root
+                files,
+                write_stored=from_store,
+                redirect_to=to,
+                tag=tag,
+                notes=notes,
+                own=own,
+                root=root,
+                reversible=self.reversible,
             )
 
         edits = self._libraries.supply(write_file) if self._libraries else {}

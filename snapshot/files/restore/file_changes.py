@@ -38,6 +38,7 @@ _LONGEST_STEM = 200
 """How many bytes of a file's name are kept in the name of its backup, so that the backup's suffix fits into
 NAME_MAX.
 """
+_SHARED_MEMORY = "/dev/shm/"
 _Fill = Callable[[int], None]
 
 
@@ -64,6 +65,7 @@ def apply(
     notes: list[str],
     own: Path | None = None,
     root: Root = ROOT,
+    reversible: bool = False,
 ) -> dict[int, ImageEdit]:
     """Create, truncate, replace or copy each of the job's files, as the restore has decided.
 
@@ -72,6 +74,8 @@ def apply(
         our libraries).
     :param notes: receives a line for the user right after each change, so that it is reported even if the
         next one fails.
+    :param reversible: also save the files in /dev/shm that are replaced, and the caller deletes those
+        backups. Otherwise they get none: each restore would leave one more in the node's memory.
     :returns: the edits that criu's images need to match, by criu's file id.
     """
     edits: dict[int, ImageEdit] = {}
@@ -90,7 +94,8 @@ def apply(
             moved = ours.setdefault(record.path, _own_binary_path(Path(record.path).name, own, ours.values()))
         if record.path not in done:
             done.add(record.path)
-            notes += _apply_one(decision, moved or Path(record.path), write_stored, tag, root)
+            saves = reversible or not record.path.startswith(_SHARED_MEMORY)
+            notes += _apply_one(decision, moved or Path(record.path), write_stored, tag, root, saves=saves)
         edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
         if decision.act is FileAction.KEEP:
             end = stat_path(record.path, root).st_size if record.pos >= record.size else None
@@ -110,10 +115,12 @@ def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
 
 
 def _apply_one(
-    decision: FileDecision, path: Path, write_stored: WriteStoredFile, tag: str, root: Root
+    decision: FileDecision, path: Path, write_stored: WriteStoredFile, tag: str, root: Root, *, saves: bool
 ) -> Iterator[str]:
     """Create, truncate, replace or copy one file as the restore has decided, and yield lines that tell the
     user so.
+
+    :param saves: keep a file that is replaced under another name.
     """
     record = decision.record
     fill = partial(
@@ -138,6 +145,9 @@ def _apply_one(
                 with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as opened:
                     opened.truncate(record.size)
             yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
+        case FileAction.REWRITE if not saves:
+            create(root, path, record, fill, overwrite=True)
+            yield f"rewrote {path}"
         case FileAction.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
             saved = path.with_name(backup_name(path, tag, root))
@@ -206,10 +216,13 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, b
                 raise
 
 
-def create(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
+def create(
+    root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "", *, overwrite: bool = False
+) -> None:
     """Create a file with the owner, mode and mtime in `record`; `fill` writes its contents.
 
     :param backup: the name to which an existing file is renamed; without one, FileExistsError is raised.
+    :param overwrite: replace an existing file instead.
     """
     with open_path(path.parent, root, make=0o755) as folder:
         staged, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
@@ -226,7 +239,7 @@ def create(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str 
                 with suppress(FileNotFoundError):
                     final.rename(folder.path / backup)
             # Neither link(2) nor RENAME_NOREPLACE works on every shared file system.
-            if os.path.lexists(final):
+            if not overwrite and os.path.lexists(final):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
             staged.rename(final)
         except OSError as error:

@@ -296,7 +296,8 @@ def test_files_on_a_tmpfs_are_carried() -> None:
         path.unlink(missing_ok=True)
 
 
-def test_rewriting_does_not_reach_into_a_stranger_s_mapping() -> None:
+@pytest.mark.parametrize("reversible", [False, True])
+def test_rewriting_does_not_reach_into_a_stranger_s_mapping(reversible: bool) -> None:
     path = Path(f"/dev/shm/cw-test-{os.getpid()}")
     saved = path.with_name(f"{path.name}.cw-t")
     path.write_bytes(b"shared")
@@ -306,10 +307,12 @@ def test_rewriting_does_not_reach_into_a_stranger_s_mapping() -> None:
         with path.open("rb") as stranger, mmap.mmap(stranger.fileno(), 0, prot=mmap.PROT_READ) as seen:
             decisions = decide_all(found.records, FilePolicy.REWIND)
             assert [d.act for d in decisions] == [FileAction.REWRITE]
-            apply(decisions, write_stored=from_memory(found), redirect_to=None, tag="t", notes=[])
+            stored = from_memory(found)
+            apply(decisions, write_stored=stored, redirect_to=None, tag="t", notes=[], reversible=reversible)
             assert seen[:] == b"other!"
         assert path.read_bytes() == b"shared"
-        assert saved.read_bytes() == b"other!"
+        copies = [one.read_bytes() for one in path.parent.glob(f"{path.name}.cw-*")]
+        assert copies == [b"other!"] * reversible, "only a migration, which deletes it, keeps one in memory"
     finally:
         path.unlink(missing_ok=True)
         saved.unlink(missing_ok=True)

@@ -1,0 +1,59 @@
+"""Notice that a job has left this node, however its tree ended, so that its table of old addresses goes too.
+That table redirects the connections of every process on the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
+
+_ROUND_SECONDS = 2.0
+GRACE_SECONDS = 6.0
+"""How long a table outlives its job, whose closed sockets still need it to deliver their last bytes."""
+_log = logging.getLogger(__name__)
+
+
+class RedirectSweeper:
+    """Calls `sweep` some seconds after each job's end, and once after the agent's start, for the jobs that
+    ended without it. Listing the tables starts a program, so that is not done in every round.
+    """
+
+    def __init__(self, state_dir: Path, sweep: Callable[[], None]) -> None:
+        self._state_dir, self._sweep = state_dir, sweep
+        self._lock = threading.Lock()
+        self._seen = {"": time.monotonic()}
+        """When each job was last known to be here."""
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="redirects", daemon=True).start()
+
+    def note(self, job: str) -> None:
+        """Note that an operation on a job has ended here. Its tree may have lived for less than a round."""
+        with self._lock:
+            self._seen[job] = time.monotonic()
+
+    def check(self, now: float) -> None:
+        """Sweep if a job has been gone for long enough. After an error, the next call tries again."""
+        running = dict.fromkeys(running_jobs(self._state_dir), now)
+        with self._lock:
+            self._seen |= running
+            gone = {job: at for job, at in self._seen.items() if now - at > GRACE_SECONDS}
+        if gone:
+            self._sweep()
+            with self._lock:
+                self._seen = {job: at for job, at in self._seen.items() if gone.get(job) != at}
+
+    def _run(self) -> None:
+        said = ""
+        while True:
+            time.sleep(_ROUND_SECONDS)
+            try:
+                self.check(time.monotonic())
+            except Exception as error:
+                if said != (said := str(error)):
+                    _log.warning("warning: the redirections of ended jobs can't be removed: %s", error)
