@@ -89,10 +89,10 @@ def keep_remembered(
 
     notes = [_displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
     passed_on = {
-        (node, tree): None
+        (node, left): None
         for address, now in placement.peers.items()
-        if (node := node_at.get(address)) and now != address and (tree := tree_at.get(now)) is not None
-        if nodes[tree] != node and (node, tree) not in kept and ports([tree], now)
+        if (node := node_at.get(address)) and now != address and (left := tree_at.get(now)) is not None
+        if nodes[left] != node and (node, left) not in kept and ports([left], now)
     }
     notes += [
         f"tree {tree} ran on {node} for a time: if it announced that address then, "

@@ -215,7 +215,7 @@ class Recovery:
     def _note_trees(self, job: ClusterJob, chosen: Sequence[str], nodes: Sequence[str]) -> None:
         """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
         self._report.trees = [{"tree": t, "from": job.nodes[t], "to": node} for t, node in enumerate(chosen)]
-        self._report.notes = [note for note in self._report.notes if not note.endswith(_RETURNS)] + [
+        self._report.notes[:] = [note for note in self._report.notes if not note.endswith(_RETURNS)] + [
             f"tree {tree} returns to {node}{_RETURNS}"
             for tree, node in enumerate(chosen)
             if node != nodes[tree] == job.nodes[tree]
