@@ -168,7 +168,7 @@ class PolicyRunner:
         self._executor = self.deps.executor(self._document)
         self._tables = {task: Timetable(_CHECK_CONCURRENCY) for task in PolicyTask}
         self._tables[PolicyTask.TAKE].parallel = self._document.parallel
-        self.deps.state_store.delete_old()
+        self.deps.state_store.documents.delete_old()
         self._begun = self.deps.now().ticks
 
     async def run(self) -> None:

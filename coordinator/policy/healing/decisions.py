@@ -1,6 +1,6 @@
 """Decides whether a policy may recover or migrate a job now. Pure; times are on the monotonic clock.
 
-Invariant: the caller saves each attempt to disk before beginning it. So the policy's two limits hold
+Invariant: the caller saves each attempt before beginning it. So the policy's two limits hold
 whichever attempts fail, whatever the health checks report, and however often the runner dies:
 
 - A job has at most `per_hour` migrations in any hour.
@@ -11,15 +11,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
+from cw_snapshot.coordinator.policy.healing.outages import Outage
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
 _REFRESH = 300.0
 """Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
 _FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationAttempt:
+    """An automatic migration that has begun. A runner that finds one reports how it has ended."""
+
+    incarnation: int
+    trees: dict[str, str]
+    """By tree number, the node that each migrating tree was on."""
+    issues: list[HealthIssue]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +68,15 @@ class HealingState:
     """Whether an automatic migration has begun and the job has not run on all its nodes since. The job may be
     down, since a refused migration falls back to stopping and restoring it.
     """
+    attempt: MigrationAttempt | None = None
+    """The migration whose result has not been counted yet."""
+    outage: Outage | None = None
+    healed: tuple[int, float] | None = None
+    """The job's incarnation after the last recovery or migration, and when that was, on the monotonic
+    clock.
+    """
+    unsent: tuple[str, dict[str, Any]] | None = None
+    """The cause and the fields of an event `healed` that the webhook may not have got yet."""
 
     @property
     def unfinished(self) -> bool:
@@ -75,7 +96,12 @@ class HealingState:
             moves=[at + seconds for at in self.moves],
             left={node: at + seconds for node, at in self.left.items()},
             slow_trees={tree: at + seconds for tree, at in self.slow_trees.items()},
+            healed=self.healed and (self.healed[0], self.healed[1] + seconds),
         )
+
+    def unwatched(self) -> HealingState:
+        """Return this history for a job that has ended, or that no policy recovers any more."""
+        return replace(self, watched=None, recovering=False, outage=None)
 
     def with_count(self, what: str) -> HealingState:
         return replace(self, counts={**self.counts, what: self.counts.get(what, 0) + 1})
@@ -94,7 +120,7 @@ def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig
     attempts goes back to 0 if the last one is older than the policy's period `reset_after`.
     """
     tries = state.tries if now - state.tried_at < rules.reset_after.total_seconds() else 0
-    return refresh_watch(replace(state, watched=incarnation, recovering=False, tries=tries), now)
+    return refresh_watch(replace(state, watched=incarnation, recovering=False, tries=tries, outage=None), now)
 
 
 def refresh_watch(state: HealingState, now: float) -> HealingState:
@@ -132,7 +158,7 @@ def retry_at(state: HealingState) -> float:
 
 
 def begin_recovery(state: HealingState, now: float) -> HealingState:
-    return replace(state, tries=state.tries + 1, tried_at=now, recovering=True)
+    return replace(state, tries=state.tries + 1, tried_at=now, recovering=True, attempt=None)
 
 
 def quarantine(state: HealingState, nodes: Iterable[str], now: float) -> HealingState:
@@ -178,26 +204,24 @@ def migrations_left(state: HealingState, rules: MigrateConfig, now: float) -> in
     return max(0, rules.per_hour - sum(now - at < HOUR for at in state.moves))
 
 
-def begin_migration(state: HealingState, now: float) -> HealingState:
+def begin_migration(state: HealingState, attempt: MigrationAttempt, now: float) -> HealingState:
     moves = [*(at for at in state.moves if now - at < HOUR), now]
-    return replace(state, moves=moves, moving=True, watched_at=now)
+    return replace(state, moves=moves, moving=True, watched_at=now, attempt=attempt)
 
 
-def end_migration(
-    state: HealingState, left: Sequence[HealthIssue], nodes: Sequence[str], now: float
-) -> HealingState:
+def end_migration(state: HealingState, attempt: MigrationAttempt, result: str, now: float) -> HealingState:
     """Record the end of a migration attempt, which starts the wait (`cool_down`) before the next is allowed.
 
-    :param left: the health issues of the nodes that the job has left; empty if the attempt failed.
-    :param nodes: the node of each tree before the migration.
+    :param result: `moved`, `restarted` or `failed`.
     """
+    left = [] if result == "failed" else attempt.issues
     slow = {s.node for s in left if s.sign == "slow"}
+    sick = [s.node for s in left if s.sign != "drain"]  # the scheduler says when a drain ends
     return replace(
-        quarantine(
-            state, (s.node for s in left if s.sign != "drain"), now
-        ),  # the scheduler says when that ends
+        quarantine(state, sick, now).with_count(f"migrate:{result}"),
         moves=[*state.moves[:-1], now],
-        slow_trees=state.slow_trees | {str(tree): now for tree, node in enumerate(nodes) if node in slow},
+        slow_trees=state.slow_trees | {tree: now for tree, node in attempt.trees.items() if node in slow},
+        attempt=None,
     )
 
 

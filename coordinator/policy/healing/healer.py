@@ -27,7 +27,9 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
 from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import NoStateDirError, StateDamagedError
 
 _POLL_INTERVAL = timedelta(seconds=0.5)
 _LIST_INTERVAL = timedelta(seconds=2)
@@ -56,11 +58,11 @@ class Healer:
     def healed_at(self, job: RunningJob) -> float | None:
         """Return when this incarnation was recovered or migrated, on the monotonic clock, or None."""
         supervisor = self._shared.supervisors.get(job.id)
-        return (
-            supervisor.healed[1]
-            if supervisor and supervisor.healed and supervisor.healed[0] == job.incarnation
-            else None
-        )
+        if supervisor is None or supervisor.healed is None:
+            return None
+        incarnation, at = supervisor.healed
+        # An earlier job may have had this id. The start is known to a second.
+        return at if incarnation == job.incarnation and at >= job.begun - 1 else None
 
     def sees_running(self, job: ClusterJob) -> bool:
         """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
@@ -96,9 +98,8 @@ class Healer:
         (document, executor), supervisors = self._policy, self._shared.supervisors
         wanted = {}
         if self._left is None:
-            self._left = set(
-                await asyncio.to_thread(self._supervised_states, self._shared.state_store.names())
-            )
+            saved = await asyncio.to_thread(self._shared.state_store.load_all, self._shared.now())
+            self._left = {job for job, state in saved.items() if state != _unsupervised(state)}
         left = set(self._left)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
             jobs = await asyncio.to_thread(
@@ -116,22 +117,15 @@ class Healer:
         self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
 
-    def _supervised_states(self, jobs: Iterable[str]) -> dict[str, HealingState]:
-        found, now = {}, self._shared.now()
-        for job in jobs:
-            with suppress(Exception):  # a damaged state file is reported when its job is healed
-                if (state := self._shared.state_store.load(job, now)).watched is not None or state.unfinished:
-                    found[job] = state
-        return found
-
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
         """Save that these jobs are no longer watched for node loss. Otherwise a job that fails while no
         policy covers it would be recovered once one does again.
         """
         state_store, now = self._shared.state_store, self._shared.now()
-        for job, state in self._supervised_states(jobs).items():
-            with suppress(Exception):
-                state_store.save(job, replace(state, watched=None, recovering=False, moving=False), now)
+        for job in jobs:
+            with suppress(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
+                if (state := state_store.load(job, now)) != _unsupervised(state):
+                    state_store.save(job, _unsupervised(state), now)
 
     def _new_supervisor(self, job: str, rules: JobRules, executor: CommandTaskExecutor) -> JobSupervisor:
         # gRPC takes as much memory as all the rest of a runner.
@@ -147,6 +141,8 @@ class Healer:
             supervisor.save_state(
                 HealingState(moves=[supervisor.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
             )
+        if supervisor.state.unsent:
+            supervisor.events.put_nowait(("healed", *supervisor.state.unsent))
         return supervisor
 
     async def _supervise(self, supervisor: JobSupervisor) -> None:
@@ -163,6 +159,10 @@ class Healer:
         await supervisor.in_thread(supervisor.checker.close)
         del self._shared.supervisors[supervisor.job]
         self._left = {*(self._left or ()), supervisor.job}
+
+
+def _unsupervised(state: HealingState) -> HealingState:
+    return replace(state.unwatched(), moving=False, attempt=None)
 
 
 async def _repeat(
@@ -198,7 +198,13 @@ async def _repeat(
 
 
 async def _send_events(supervisor: JobSupervisor) -> None:
+    """Send the queued events, unless another runner leads by now: that one reports what it finds."""
     while not supervisor.events.empty():
-        await supervisor.executor.send_event(
-            supervisor.job, supervisor.rules, *supervisor.events.get_nowait()
-        )
+        event = supervisor.events.get_nowait()
+        try:
+            await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
+        except NotLeaderError:
+            continue
+        await supervisor.executor.send_event(supervisor.job, supervisor.rules, *event)
+    if supervisor.state.unsent:
+        supervisor.save_state(replace(supervisor.state, unsent=None))

@@ -282,6 +282,19 @@ class HealthChecker:
         awake = survey_nodes(job.id, self._cluster(), job.nodes).awake
         return [node for node in dict.fromkeys(job.nodes) if node not in awake]
 
+    def lacks_proof(self, job: ClusterJob, broken: Sequence[str]) -> bool:
+        """Return whether `recover` would have to wait for proof that a silent node is dead."""
+        from cw_snapshot.coordinator.recovery import failure_detector  # it imports the repository's code
+
+        detector = failure_detector.FailureDetector(
+            job.id, self._jobs, self._cluster(), self._settings, (), broken, lambda _: None
+        )
+        try:
+            detector.wait_for_proof(timedelta())
+        except CwError as error:  # `recover` reports any other
+            return isinstance(error, failure_detector.DeathUnprovenError)
+        return False
+
     def choose_spares(
         self, job: ClusterJob, count: int, healthy: Sequence[str], *, named: bool
     ) -> tuple[list[str], dict[str, str]]:

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing import decisions
-from cw_snapshot.coordinator.policy.healing.decisions import Blocker
+from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -55,7 +55,7 @@ class AutoMigration:
         if (
             rules is None
             or not (supervisor.whole or ran)
-            or (job := supervisor.checker.find_job(supervisor.job)) is None
+            or (job := await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)) is None
         ):
             recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and recent]  # for alerts
@@ -152,22 +152,24 @@ class AutoMigration:
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
         if rules.drain_source and (ours := [str(s) for s in issues if s.sign != "drain"]):
             words += ["--drain", ours[0]]
-        if not supervisor.save_state(decisions.begin_migration(supervisor.state, supervisor.ticks)):
-            supervisor.state = replace(supervisor.state, moves=before)
-            return Blocker("not-recorded", "the attempt can't be counted; check the state directory")
+        trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
+        attempt = MigrationAttempt(job.incarnation, trees, issues)
+        if unsaved := supervisor.save_state(
+            decisions.begin_migration(supervisor.state, attempt, supervisor.ticks)
+        ):
+            supervisor.state = replace(supervisor.state, moves=before, attempt=None)
+            return unsaved
         route = ", ".join(f"{old} -> {new}" for old, new in spares.items())
         supervisor.log_once("move", f"migrating {route}: {'; '.join(evidence)}", route)
         ended = await supervisor.executor.run_command(words, supervisor.rules)
         if ended.error == "busy":  # a take is under way; the job was not touched
-            supervisor.save_state(replace(supervisor.state, moves=before))
+            supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
             return self._wait_for_lock()
         supervisor.reset_log_topics("move", _REASON)
-        state = decisions.end_migration(
-            supervisor.state, [] if ended.code else issues, job.nodes, supervisor.ticks
-        )
         result = "failed" if ended.code else "restarted" if ended.document.get("restarted") else "moved"
-        supervisor.save_state(state.with_count(f"migrate:{result}"))
+        state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
         if ended.code:
+            supervisor.save_state(state)
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
             return Blocker(ended.error, ended.message_with_fix)
         supervisor.issues, supervisor.straggler, self._streak = (), None, SlowStreak()
@@ -177,5 +179,29 @@ class AutoMigration:
         )
         paused = "" if pause is None else f", paused {pause:.2f} s"
         supervisor.log(f"{result} {route}{paused}; migrations left this hour: {left}")
-        supervisor.report_success(_REASON, evidence, "migrate", ended.document)
+        supervisor.report_success(state, _REASON, evidence, "migrate", ended.document)
         return None
+
+
+def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: MigrationAttempt) -> None:
+    """Count and report a migration whose runner died before it ended. The job's record tells the result.
+
+    Call this once no command works on the job.
+    """
+    trees = [{"tree": int(t), "from": node, "to": job.nodes[int(t)]} for t, node in attempt.trees.items()]
+    moved = supervisor.whole and all(tree["from"] != tree["to"] for tree in trees)
+    restarted = job.incarnation != attempt.incarnation
+    result = "failed" if not moved else "restarted" if restarted else "moved"
+    begun = max(supervisor.state.moves, default=supervisor.ticks)
+    state = decisions.end_migration(supervisor.state, attempt, result, begun)
+    evidence = [str(issue) for issue in attempt.issues]
+    if not moved:
+        supervisor.save_state(state)
+        blocker = Blocker("interrupted", "the runner that began the migration did not live to see its end")
+        supervisor.alert(_REASON, "not migrated", blocker, evidence)
+        return
+    route = ", ".join(dict.fromkeys(f"{tree['from']} -> {tree['to']}" for tree in trees))
+    supervisor.log(f"{result} {route}; an earlier runner began this")
+    snapshot = job.restored_from if restarted else None
+    report = {"job": job.id, "trees": trees, "restarted": restarted, "snapshot": snapshot}
+    supervisor.report_success(state, _REASON, evidence, "migrate", {**report, "pause_seconds": None})

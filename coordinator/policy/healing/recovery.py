@@ -7,41 +7,44 @@ any.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import replace
+from contextlib import nullcontext, suppress
+from dataclasses import asdict, replace
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.policy.config.model import RecoverConfig
 from cw_snapshot.coordinator.policy.healing import decisions
-from cw_snapshot.coordinator.policy.healing.decisions import Blocker
+from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
+from cw_snapshot.coordinator.policy.healing.migration import report_interrupted
+from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_REPOSITORY, NO_SPARE, Outage
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.format.commit import snapshot_time
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
 
 _REASON = "node loss"
-_NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
-_TRANSIENT_REFUSALS = (
-    *_NO_SPARE,
-    "death-unproven",
-    "nothing-to-recover-from",
-    "no-majority",
-    "store",
-    "store-unreachable",
-    "repository-not-found",
-)
+_TRANSIENT_REFUSALS = (*NO_SPARE, *NO_PROOF, *NO_REPOSITORY, "nothing-to-recover-from", "not-leader")
 """The error codes with which `cw-snapshot recover` refuses without touching the job, for a cause that may go
 away. Such refusals don't count towards the policy's limit on recovery attempts.
+"""
+_STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
+"""The error codes with which the cluster's store ends a recovery at any point. They cost no try either, but
+the job may have been touched.
 """
 _REARM_INTERVAL = 60.0
 """Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
 _PROOF_TIMEOUT = 30.0
 """For how many seconds, on top of the term of the job's lease, an automatic recovery waits for proof that an
 unreachable node is dead. It then gives up for now and sends an alert.
+"""
+_PROOF_RETRY = 600.0
+"""Seconds after which a leased job that waits for proof gets another `recover` anyway. Only that command can
+end the lease of a job that hangs in an undecided migration.
 """
 _SENSOR_TIMEOUT = 60.0
 """For how many seconds after a job has failed the runner keeps trying to read its GPUs' health, to learn
@@ -64,6 +67,8 @@ class AutoRecovery:
         """
         self._unread_since: float | None = None
         self._ran = False
+        self._unproven: tuple[float, Blocker] | None = None
+        """When `recover` last gave up waiting for proof of death, and its reason."""
 
     def _watches(self, job: ClusterJob) -> bool:
         return self._supervisor.state.watched == job.incarnation or self._supervisor.state.unfinished
@@ -73,10 +78,14 @@ class AutoRecovery:
         which automatic migration needs to know.
         """
         supervisor, rules = self._supervisor, self._supervisor.rules.recover
-        job = supervisor.checker.find_job(supervisor.job)
+        job, quiet = supervisor.listed, supervisor.whole or supervisor.ticks < self._poll_at
+        if job is None:
+            job = supervisor.checker.find_job(supervisor.job)
+        elif job != self._job or not quiet:
+            job = supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
         if job != self._job:
             self._job, self._alive_at, self._poll_at, self._arm_at = job, supervisor.ticks, 0.0, 0.0
-            self._unread_since = None
+            self._unread_since = self._unproven = None
             supervisor.nodes = job.nodes if job else ()
         if job is None or supervisor.ticks < self._poll_at:
             return
@@ -93,7 +102,7 @@ class AutoRecovery:
             rules = await self._rules_after_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
         if rules is None or liveness.ended:
-            supervisor.save_state(replace(supervisor.state, watched=None, recovering=False))
+            supervisor.save_state(supervisor.state.unwatched())
         elif liveness.whole:
             self._on_all_running(job, rules, now)
         elif liveness.lost and supervisor.open:
@@ -117,10 +126,13 @@ class AutoRecovery:
         )
 
     def _on_all_running(self, job: ClusterJob, rules: RecoverConfig, now: float) -> None:
-        supervisor = self._supervisor
-        if supervisor.state.recovering:  # by hand, or by the command of a runner that was killed
-            supervisor.note_healed(job)
-        supervisor.save_state(decisions.note_all_running(supervisor.state, job.incarnation, rules, now))
+        supervisor, outage, self._unproven = self._supervisor, self._supervisor.state.outage, None
+        if outage and job.incarnation > outage.incarnation and job.restored_from:
+            self._report_found(job, outage)
+        state = supervisor.state
+        if state.recovering:
+            state = supervisor.note_healed(state, job)
+        supervisor.save_state(decisions.note_all_running(state, job.incarnation, rules, now))
         supervisor.log_once("state", f"watching {', '.join(dict.fromkeys(job.nodes))} for a node loss")
         supervisor.reset_log_topics("try", _REASON)
 
@@ -162,6 +174,10 @@ class AutoRecovery:
             return rules or RecoverConfig()
         # The command of a runner that was killed may still be at work.
         if (liveness.lost or liveness.whole or liveness.ended) and not supervisor.checker.is_locked(job.id):
+            if attempt := supervisor.state.attempt:
+                if supervisor.checker.find_job(job.id) != job:  # it has only just ended
+                    return rules
+                report_interrupted(supervisor, job, attempt)
             supervisor.save_state(
                 replace(supervisor.state, moving=False, tries=supervisor.state.tries if rules else 0)
             )
@@ -176,10 +192,12 @@ class AutoRecovery:
             return
         self._arm_at = supervisor.ticks + _REARM_INTERVAL
         try:
+            if not job.lease:
+                await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
             await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
         except CwError as error:
             self._arm_at = supervisor.ticks + _RETRY_INTERVAL
-            if error.code != "busy":
+            if error.code not in ("busy", *_STORE_FAULTS):
                 supervisor.alert(
                     "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
                 )
@@ -199,21 +217,44 @@ class AutoRecovery:
         evidence = [f"{node} does not answer, or has lost its part of the job" for node in gone]
         evidence += map(str, self._faults)
         supervisor.log_once("state", f"lost nodes: {'; '.join(evidence)}")
-        blocker = decisions.recovery_blocker(supervisor.state, job.incarnation, rules, supervisor.ticks)
+        outage = supervisor.state.outage or Outage(
+            supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
+        )
+        state = replace(supervisor.state, outage=outage.with_loss(job.nodes, lost, evidence))
+        blocker = decisions.recovery_blocker(state, job.incarnation, rules, supervisor.ticks)
         if blocker is None:
-            supervisor.save_state(decisions.refresh_watch(supervisor.state, supervisor.ticks))
+            supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
-                blocker = await self._recover(job, evidence, rules)
+                blocker = await self._still_unproven(job) or await self._recover(job, evidence, rules)
+            state = supervisor.state
         else:
             by_hand = " ".join(["cw-snapshot recover", job.id, *self._broken_option()])
             blocker = replace(blocker, message=f"{blocker.message}; `{by_hand}` does it by hand")
         if blocker is None:
             return
+        if state.outage:
+            outage = state.outage.blocked(job.id, blocker.code, blocker.message, self._broken)
+            supervisor.save_state(replace(state, outage=outage))
         self._poll_at = max(self._poll_at, supervisor.ticks + _RETRY_INTERVAL)
         if supervisor.lost:
             supervisor.alert(_REASON, "not recovered", blocker, evidence)
         else:  # an old job is no reason to wake anybody
             supervisor.log_once(_REASON, f"not recovered ({blocker.code}): {blocker.message}")
+
+    async def _still_unproven(self, job: ClusterJob) -> Blocker | None:
+        """Return why the last `recover` was refused, if it lacked a proof of death and there still is none.
+
+        Another one would hold the job while it waits, and so turn away a user's `recover --assume-dead`.
+        """
+        supervisor, unproven = self._supervisor, self._unproven
+        if (
+            unproven
+            and not (job.lease and supervisor.ticks - unproven[0] > _PROOF_RETRY)
+            and await supervisor.in_thread(supervisor.checker.lacks_proof, job, self._broken)
+        ):
+            return unproven[1]
+        self._unproven = None
+        return None
 
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
@@ -239,47 +280,86 @@ class AutoRecovery:
             words += ["--to", ",".join(spares)] if spares else []
             words += ["--files", rules.files] if rules.files else []
             before, waited = supervisor.state, supervisor.ticks - self._alive_at
-            supervisor.save_state(decisions.begin_recovery(before, supervisor.ticks))
+            outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
+            begun = replace(decisions.begin_recovery(before, supervisor.ticks), outage=outage)
+            if (unsaved := supervisor.save_state(begun)) and supervisor.shared.state_store.documents.term:
+                supervisor.state = before  # the next leader would not know of this try
+                return unsaved
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")
             ended = await supervisor.executor.run_command(words, supervisor.rules)
-        recovered = ended.document.get("recovered")
-        if ended.error in _NO_SPARE:
+        recovered, blocker = ended.document.get("recovered"), Blocker(ended.error, ended.message_with_fix)
+        if ended.error in NO_SPARE:
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
-        if not recovered and (ended.code == 0 or ended.error in ("busy", *_TRANSIENT_REFUSALS)):
+        elif ended.error == "death-unproven":
+            self._unproven = supervisor.ticks, blocker
+        waits = ended.error in (*_TRANSIENT_REFUSALS, *_STORE_FAULTS)
+        if not recovered and (ended.code == 0 or ended.error == "busy" or waits):
             supervisor.save_state(
                 replace(
                     supervisor.state,
                     tries=before.tries,
                     tried_at=before.tried_at,
-                    recovering=before.recovering,
+                    recovering=before.recovering or ended.error in _STORE_FAULTS,
+                    attempt=before.attempt,
                 )
             )
-            return (
-                Blocker(ended.error, ended.message_with_fix) if ended.error in _TRANSIENT_REFUSALS else None
-            )
+            return blocker if waits else None
         supervisor.reset_log_topics("try", _REASON)
-        result = "recover:ok" if recovered else "recover:failed"
-        supervisor.save_state(replace(supervisor.state, tried_at=supervisor.ticks).with_count(result))
+        state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:
+            supervisor.save_state(state.with_count("recover:failed"))
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
-            return Blocker(ended.error, ended.message_with_fix)
-        supervisor.save_state(decisions.quarantine(supervisor.state, self._broken, supervisor.ticks))
-        self._report(ended.document, evidence, waited)
+            return blocker
+        state = decisions.quarantine(state.with_count("recover:ok"), self._broken, supervisor.ticks)
+        self._report(state, ended.document, evidence, waited)
         return None
 
-    def _report(self, report: Mapping[str, Any], evidence: Sequence[str], waited: float) -> None:
+    def _report_found(self, job: ClusterJob, outage: Outage) -> None:
+        """Report a recovery whose command this runner did not see end: that of a runner that was killed, or a
+        user's. The job's record tells most of what the command's report would.
+        """
+        from cw_snapshot.coordinator.recovery.reports import RecoverReport  # it imports gRPC
+
+        supervisor, state = self._supervisor, self._supervisor.state
+        report = RecoverReport(
+            job.id, True, outage.nodes, snapshot=job.restored_from, incarnation=job.incarnation
+        )
+        report.trees = [
+            {"tree": tree, "from": outage.trees.get(str(tree), node), "to": node}
+            for tree, node in enumerate(job.nodes)
+        ]
+        parts = _routes(report.trees)
+        with suppress(CwError, ValueError):
+            began, back = (datetime.fromisoformat(at).timestamp() for at in (outage.started, job.started))
+            kept_until = max(began, snapshot_time(job.restored_from).timestamp())
+            redone, down = (round(max(0.0, s), 1) for s in (outage.since - kept_until, back - outage.since))
+            report.redone_seconds, report.death_to_running_seconds = redone, down
+            state = replace(state, redone_seconds=redone, outage_seconds=down)
+            parts += [f"down for at least {down:.1f} s", f"about {redone:.0f} s of work to redo"]
+        parts.append("by an earlier runner's command, or by hand" if state.recovering else "by hand")
+        supervisor.log(f"recovered from the snapshot {job.restored_from}: {'; '.join(parts)}")
+        state = state.with_count("recover:ok") if state.recovering else state
+        supervisor.report_success(state, _REASON, outage.evidence, "recover", asdict(report))
+
+    def _report(
+        self, state: HealingState, report: Mapping[str, Any], evidence: Sequence[str], waited: float
+    ) -> None:
         supervisor, redone, steps = self._supervisor, report["redone_seconds"], report["redone_steps"]
         outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
         least = "at least " if report.get("death_timed_by") == "command" else ""
         if least:  # we have known of it for longer
             outage += waited
-        supervisor.save_state(replace(supervisor.state, redone_seconds=redone, outage_seconds=outage))
+        state = replace(state, redone_seconds=redone, outage_seconds=outage)
         parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
-        parts += dict.fromkeys(f"{t['from']} -> {t['to']}" for t in report["trees"] if t["from"] != t["to"])
+        parts += _routes(report["trees"])
         parts.append(f"down for {least}{outage:.1f} s")
         parts.append(f"{redone:.0f} s of work to redo{'' if steps is None else f' ({steps} steps)'}")
         supervisor.lost = ()
         supervisor.log(
             f"recovered from the {report['level']} snapshot {report['snapshot']}: {'; '.join(parts)}"
         )
-        supervisor.report_success(_REASON, evidence, "recover", report)
+        supervisor.report_success(state, _REASON, evidence, "recover", report)
+
+
+def _routes(trees: Sequence[Mapping[str, Any]]) -> list[str]:
+    return list(dict.fromkeys(f"{t['from']} -> {t['to']}" for t in trees if t["from"] != t["to"]))

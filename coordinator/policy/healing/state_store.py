@@ -1,53 +1,68 @@
-"""Saves and loads each job's history of automatic recoveries and migrations, in the state directory. Format:
+"""Saves and loads each job's history of automatic recoveries and migrations. Format:
 docs/internals/policy.md.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
+from cw_snapshot.coordinator.policy.jobs.documents import HEALING, StateDocuments, documents_in
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.state import StateDamagedError
 
 SCHEMA = "cw-snapshot/policy-healing/1"
 
 
-class HealingStateStore:
-    """The files, one for each job, that hold its history of automatic recoveries and migrations.
+@cache
+def _types() -> TypeAdapter[HealingState]:
+    return TypeAdapter(HealingState)
 
-    :param boot: the kernel's current boot id. The files hold monotonic times, which a reboot resets, so those
-        from another boot are converted with the help of the wall clock.
+
+class HealingStateStore:
+    """The documents, one for each job, that hold its history of automatic recoveries and migrations.
+
+    :param place: a state directory, or the documents of a cluster.
+    :param boot: the kernel's current boot id. The documents hold monotonic times, so those from another boot
+        or machine are converted with the help of the wall clock.
     """
 
-    def __init__(self, state_dir: Path, boot: str) -> None:
-        self._folder = state_dir / "policy" / "healing"
-        self._boot = boot
+    def __init__(self, place: Path | StateDocuments, boot: str) -> None:
+        self.documents, self.boot = documents_in(place), boot
 
-    def names(self) -> list[str]:
-        return sorted(path.stem for path in self._folder.glob("*.json"))
+    def load_all(self, now: Instant) -> dict[str, HealingState]:
+        """Load the histories of all jobs. A damaged one is left out; `load` reports it."""
+        found = {}
+        for job, document in self.documents.read_all(HEALING).items():
+            with suppress(StateDamagedError):
+                found[job] = self._parse(job, document, now)
+        return found
 
     def load(self, job: str, now: Instant) -> HealingState:
-        """Load a job's history of automatic recoveries and migrations. It is empty if the job has no file.
+        """Load a job's history of automatic recoveries and migrations. It is empty if the job has none.
 
-        :raises StateDamagedError: the document is unreadable.
+        :raises StateDamagedError, ClusterStoreUnreachableError: the document is unreadable.
         """
-        path = self._folder / f"{job}.json"
-        if (document := read_json(path)) is None:
-            return HealingState()
+        document = self.documents.read(HEALING, job)
+        return HealingState() if document is None else self._parse(job, document, now)
+
+    def _parse(self, job: str, document: Any, now: Instant) -> HealingState:
         try:
             if document["schema"] != SCHEMA:
                 raise ValueError(f"its schema is {document['schema']}")
-            state = TypeAdapter(HealingState).validate_python(document["chart"])
-            if document["boot"] == self._boot:
+            state = _types().validate_python(document["chart"])
+            if document["boot"] == self.boot:
                 return state
             return state.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
-        except (KeyError, TypeError, ValueError) as error:
-            raise StateDamagedError(path=path, why=str(error)) from error
+        except (KeyError, TypeError, ValueError, OverflowError) as error:
+            raise StateDamagedError(path=self.documents.place(HEALING, job), why=str(error)) from error
 
     def save(self, job: str, state: HealingState, now: Instant) -> None:
-        document = {"schema": SCHEMA, "boot": self._boot, **now._asdict(), "chart": asdict(state)}
-        write_json(make_private_dir(self._folder) / f"{job}.json", document)
+        document = {"schema": SCHEMA, "boot": self.boot, **now._asdict(), "chart": asdict(state)}
+        self.documents.write(HEALING, job, document)

@@ -7,11 +7,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.healing import decisions
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
@@ -94,7 +96,11 @@ class JobSupervisor:
     state: HealingState
     open: bool = True
     """Whether the job is still watched: False once no policy that recovers or migrates jobs selects it, or
-    the runner shuts down. A recovery or migration in progress still finishes.
+    the runner shuts down or no longer leads. A recovery or migration in progress still finishes.
+    """
+    listed: ClusterJob | None = None
+    """With a cluster's store, the job's record in the last listing of all jobs. It saves a request at each
+    poll, and is no ground for acting.
     """
     nodes: Sequence[str] = ()
     whole: bool = False
@@ -105,10 +111,6 @@ class JobSupervisor:
     lost: Sequence[str] = ()
     issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
-    healed: tuple[int, float] | None = None
-    """The job's incarnation after the last recovery or migration, and when that was, on the
-    monotonic clock.
-    """
     failed_on: dict[str, float] = field(default_factory=dict)
     """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
@@ -118,6 +120,12 @@ class JobSupervisor:
     """
     _logged: dict[str, object] = field(default_factory=dict)
     _named: list[HealthIssue] = field(default_factory=list)
+    _unsaved: Blocker | None = None
+    """Why the last save has failed."""
+
+    @property
+    def healed(self) -> tuple[int, float] | None:
+        return self.state.healed
 
     @property
     def ticks(self) -> float:
@@ -135,19 +143,22 @@ class JobSupervisor:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
 
-    def save_state(self, state: HealingState) -> bool:
-        """Replace the job's history of recoveries and migrations, and save it. Return whether it is
-        on disk.
+    def save_state(self, state: HealingState) -> Blocker | None:
+        """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
+        next call then tries again.
         """
-        if state != self.state or "save" in self._logged:
-            self.state = state
+        if state != self.state or self._unsaved:
+            self.state, self._unsaved = state, None
             try:
                 self.shared.state_store.save(self.job, state, self.shared.now())
+                self.reset_log_topics("save")
+            except (NotLeaderError, ClusterStoreUnreachableError) as error:  # the election logs these
+                self.open &= not isinstance(error, NotLeaderError)
+                self._unsaved = blocker_from_error(error)
             except (CwError, OSError) as error:
                 self.log_once("save", f"its recoveries and migrations can't be recorded: {error}")
-                return False
-            self.reset_log_topics("save")
-        return True
+                self._unsaved = Blocker("not-recorded", f"the attempt can't be counted: {error}")
+        return self._unsaved
 
     def log(self, line: str) -> None:
         self.shared.log(f"{self.job}: {line}")
@@ -171,6 +182,8 @@ class JobSupervisor:
         """Log that an automatic recovery or migration has failed or was refused, and queue that for the
         policy's hooks and webhook. Do nothing if the last alert for the same cause had the same error code.
         """
+        if blocker.code == NotLeaderError.code:
+            return
         if self.log_once(why, f"{what} ({blocker.code}): {blocker.message}", blocker.code):
             self.announce_error(why, blocker, evidence)
 
@@ -178,23 +191,36 @@ class JobSupervisor:
         more = {"code": blocker.code, "message": blocker.message, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, more))
 
-    def note_healed(self, job: ClusterJob) -> None:
-        """Note that the job runs again after a recovery or migration, so that the runner makes a new snapshot
-        of it at once.
+    def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:
+        """Return `state` for a job that runs again after a recovery or migration, and have the runner make a
+        new snapshot of it at once.
         """
-        self.nodes, self.healed = job.nodes, (job.incarnation, self.ticks)
+        self.nodes, state = job.nodes, replace(state, healed=(job.incarnation, self.ticks))
         self.shared.on_healed()
+        if self.rules.recover:  # the next node may die before we look again
+            state = decisions.note_all_running(state, job.incarnation, self.rules.recover, self.ticks)
+        return state
 
-    def report_success(self, why: str, evidence: Sequence[str], command: str, report: Any) -> None:
+    def report_success(
+        self, state: HealingState, why: str, evidence: Sequence[str], command: str, report: Mapping[str, Any]
+    ) -> None:
+        """Save a successful recovery or migration, and queue its event.
+
+        The count and the event are one write. So if this runner is killed, the next one counts only what is
+        not yet counted, and sends what may not have been sent.
+
+        :param state: the job's history, with the success counted.
+        """
         for note in report.get("notes", ()):
             self.log(f"note: {note}")
-        self.events.put_nowait(("healed", why, {"evidence": list(evidence), command: report}))
-        if job := self.checker.find_job(self.job):
-            self.note_healed(job)
-            if self.rules.recover:  # the next node may die before we look again
-                self.save_state(
-                    decisions.note_all_running(self.state, job.incarnation, self.rules.recover, self.ticks)
-                )
+        with suppress(CwError):  # the next poll sees that the job runs
+            if job := self.checker.find_job(self.job):
+                state = self.note_healed(state, job)
+        more = {"evidence": list(evidence), command: report}
+        moved = [tree for tree in report.get("trees", ()) if tree["from"] != tree["to"]]
+        brief = more | {command: {**report, "trees": moved, "notes": []}}  # a job has thousands of trees
+        self.save_state(replace(state, outage=None, unsent=(why, brief)))
+        self.events.put_nowait(("healed", why, more))
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
         """Check nodes for the faults that the policy lists as reasons to migrate (`migrate.on`), except for

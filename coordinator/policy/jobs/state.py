@@ -1,5 +1,5 @@
-"""The policy runner's saved state: one small JSON file for each job, replaced whenever a take, verification
-or drill begins or ends.
+"""The policy runner's saved state: one small JSON document for each job, replaced whenever a take,
+verification or drill begins or ends.
 
 Format: docs/internals/policy.md.
 """
@@ -7,11 +7,9 @@ Format: docs/internals/policy.md.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
-from datetime import timedelta
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -20,18 +18,19 @@ from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.policy.config.rules import TakeTimes
+from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, StateDocuments, documents_in
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
-from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.state import StateDamagedError
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
 """A placeholder job id, under which the policy runner saves when it last pruned the repository (deleted
 unused data). No real job can have this id.
 """
-_KEPT = timedelta(days=180)
 _MEDIAN_TAKES = 5
 """Over how many of a job's latest takes the runner computes the median pause, and the median time until the
 snapshot was durable.
@@ -145,14 +144,15 @@ ignored.
 """
 
 
-def read_stats(state_dir: Path, job: str) -> JobStats:
+def read_stats(place: Path | StateDocuments, job: str) -> JobStats:
     """Read the policy runner's statistics of a job's takes, verifications and drills. They are empty if no
     runner has watched the job.
 
-    :raises StateDamagedError: their file in the state directory is unreadable.
+    :param place: a state directory, or the documents of a cluster.
+    :raises StateDamagedError, ClusterStoreUnreachableError: their document is unreadable.
     """
-    path, stats = state_dir / "policy" / "jobs" / f"{job}.json", JobStats()
-    if (document := read_json(path)) is None:
+    documents, stats = documents_in(place), JobStats()
+    if (document := documents.read(SCHEDULES, job)) is None:
         return stats
     try:
         if document["schema"] != SCHEMA:
@@ -160,7 +160,7 @@ def read_stats(state_dir: Path, job: str) -> JobStats:
         for name in _STATS_FIELDS & set(document["story"]):
             setattr(stats, name, type(getattr(stats, name))(document["story"][name]))
     except (KeyError, TypeError, ValueError) as error:
-        raise StateDamagedError(path=path, why=str(error)) from error
+        raise StateDamagedError(path=documents.place(SCHEDULES, job), why=str(error)) from error
     stats.failing = {task: str(why) for task, why in stats.failing.items()}
     return stats
 
@@ -192,44 +192,41 @@ def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
 
 
 class StateStore:
-    """Saves and loads the runner's state of each job in the state directory."""
+    """Saves and loads the runner's state of each job.
 
-    def __init__(self, state_dir: Path, boot: str) -> None:
-        self._folder = state_dir / "policy" / "jobs"
-        self._boot = boot
-        """The kernel's current boot id. It is saved with each job's state, to detect a reboot: that resets
-        the monotonic clock, so the saved times must then be converted.
+    :param place: a state directory, or the documents of a cluster.
+    """
+
+    def __init__(self, place: Path | StateDocuments, boot: str) -> None:
+        self.documents = documents_in(place)
+        self.boot = boot
+        """The kernel's current boot id. It is saved with each job's state: after a reboot, or on another
+        machine, the monotonic clock is another, so the saved times must then be converted.
         """
 
     def load(self, job: str, now: Instant, *, runs: bool = False) -> PolicyJobState:
-        """Load the policy runner's saved state of a job. If its file is unreadable, treat the job as new.
+        """Load the policy runner's saved state of a job. If that is unreadable, treat the job as new.
 
         :param runs: whether a runner is active. If not, a take, verification or drill that the file shows as
             in progress was interrupted, and becomes due again.
         """
-        with suppress(StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError):
-            return self._parse(read_json(self._folder / f"{job}.json"), now, runs=runs)
+        damage = StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError
+        with suppress(ClusterStoreUnreachableError, *damage):
+            return self._parse(self.documents.read(SCHEDULES, job), now, runs=runs)
         return PolicyJobState()
 
-    def delete_old(self) -> None:
-        """Delete the state files of jobs for which the runner has saved nothing for a long time."""
-        with suppress(OSError):
-            for path in self._folder.iterdir():
-                if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
-                    path.unlink()
-
     def save(self, job: str, job_state: PolicyJobState, now: Instant) -> None:
-        """Write the runner's state of a job to its JSON file, replacing the old one."""
+        """Write the runner's state of a job, replacing the old one."""
         document = {
             "schema": SCHEMA,
             "job": job,
-            "boot": self._boot,
+            "boot": self.boot,
             "wall": now.wall,
             "ticks": now.ticks,
             "runs": {task.value: last_run._asdict() for task, last_run in job_state.last_runs.items()},
             "story": asdict(job_state.stats),
         }
-        write_json(make_private_dir(self._folder) / f"{job}.json", document)
+        self.documents.write(SCHEDULES, job, document)
 
     def _parse(self, document: Mapping[str, Any], now: Instant, *, runs: bool) -> PolicyJobState:
         if document["schema"] != SCHEMA:
@@ -242,7 +239,7 @@ class StateStore:
         "".join([*stats.failed, *stats.phases]).encode()  # labels of metrics must be UTF-8
         saved = Instant(document["wall"], document["ticks"])
         for task, last_run in last_runs.items():
-            if document["boot"] != self._boot:
+            if document["boot"] != self.boot:
                 last_run = due.after_boot(last_run, now, saved.wall_at(last_run.begun or saved.ticks))
             last_runs[task] = last_run if runs else due.after_runner_death(last_run, now)
         return PolicyJobState(last_runs, stats)

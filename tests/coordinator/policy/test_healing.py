@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from dataclasses import asdict, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import count, pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -277,12 +277,104 @@ def test_a_loss_after_a_false_alarm_is_logged(ward: Ward) -> None:
     assert ward.log.count("j: recovering, try 1 of 3") == 2
 
 
-def test_a_recovery_that_outlives_its_runner_is_followed_by_a_take(ward: Ward) -> None:
+def test_a_recovery_that_outlives_its_runner_is_told_once_and_followed_by_a_take(ward: Ward) -> None:
+    def text(seconds: float) -> str:
+        return datetime.fromtimestamp(1e9 + seconds, UTC).strftime("%Y%m%dT%H%M%SZ")
+
+    ward.job = replace(ward.job, started=text(0))
+    ward.wait()
     ward.dead, ward.result = {"b"}, "killed"
     ward.wait()
-    ward.job = replace(ward.job, nodes=["a", "c"], incarnation=1)
+    snapshot = f"{text(170)}-abc"
+    ward.job = replace(ward.job, nodes=["a", "c"], incarnation=1, restored_from=snapshot, started=text(320))
     ward.wait()
-    assert ward.supervisor.healed == (1, ward.now().ticks)
+    event, why, more = ward.supervisor.events.get_nowait()
+    assert (event, why, more["recover"]["trees"][1]) == (
+        "healed",
+        "node loss",
+        {"tree": 1, "from": "b", "to": "c"},
+    )
+    assert f"{snapshot}: b -> c; down for at least 120.0 s; about 30 s of work" in "".join(ward.log)
+    healed = ward.now().ticks
+    ward.restart()
+    ward.wait()
+    state = ward.supervisor.state
+    assert (ward.events(), state.counts, state.outage) == ([], {"recover:ok": 1}, None)
+    assert state.healed == (1, healed)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "incarnation", "result"), [("cb", 0, "moved"), ("cb", 1, "restarted"), ("ab", 0, "failed")]
+)
+def test_a_migration_that_outlives_its_runner_is_told(
+    ward: Ward, nodes: str, incarnation: int, result: str
+) -> None:
+    ward.sick, ward.result = {"a"}, "killed"
+    ward.wait()
+    ward.sick, ward.job = set(), replace(ward.job, nodes=list(nodes), incarnation=incarnation)
+    ward.wait(times=2)
+    assert ward.events() == ["interrupted" if result == "failed" else "healed"]
+    assert ward.supervisor.state.counts == {f"migrate:{result}": 1}
+    assert list(ward.supervisor.state.left) == ["a"] * (result != "failed")
+
+
+def test_the_next_runner_sends_an_event_that_was_only_queued(ward: Ward) -> None:
+    ward.dead = {"b"}
+    ward.wait()
+    executor = AsyncMock()
+    for _ in range(2):
+        shared = replace(ward.supervisor.shared, supervisors={})
+        supervisor = healer.Healer(Settings(ward.folder), shared)._new_supervisor("j", ward.rules, executor)
+        asyncio.run(healer._send_events(supervisor))
+    [(_, _, event, why, more)] = [call.args for call in executor.send_event.await_args_list]
+    assert (event, why, more["recover"]["snapshot"]) == ("healed", "node loss", "S")
+
+
+@pytest.mark.parametrize(
+    ("result", "code", "waits_for", "command"),
+    [
+        ("killed", "recovering", "its recovery, try 1 of 3", ""),
+        ("death-unproven", "death-unproven", "proof that b is dead", "cw-snapshot recover j --assume-dead b"),
+        ("no-spare", "no-spare", "a spare", "cw-snapshot recover j --spares NODE"),
+        ("store-unreachable", "store-unreachable", "the repository", ""),
+        ("restore-aborted", "restore-aborted", "its next try", "cw-snapshot recover j"),
+    ],
+)
+def test_an_outage_is_saved_until_it_ends(
+    ward: Ward, result: str, code: str, waits_for: str, command: str
+) -> None:
+    def saved() -> Any:
+        return HealingStateStore(ward.folder, "another machine").load("j", ward.now()).outage
+
+    whole_at = ward.now().wall
+    ward.dead, ward.result = {"b"}, result
+    ward.wait()
+    found = saved()
+    assert (found.nodes, found.code, found.waits_for, found.command) == (["b"], code, waits_for, command)
+    ward.restart()
+    ward.wait()
+    assert saved().since == whole_at
+    ward.result = "ok"
+    ward.wait()
+    assert saved() is None
+
+
+def test_a_job_that_waits_for_proof_is_left_to_the_user(ward: Ward) -> None:
+    """A `recover` of the runner would hold the job, and `recover --assume-dead` would be refused."""
+    ward.dead, ward.result = {"b"}, "death-unproven"
+    ward.wait(times=5)
+    assert len(ward.commands) == 1
+    ward.job = replace(ward.job, nodes=["a", "c"], incarnation=1, restored_from="S")
+    ward.wait()
+    assert (ward.events(), ward.supervisor.state.counts) == (["death-unproven", "healed"], {})
+
+
+def test_a_recovery_that_loses_the_clusters_store_is_taken_up_again(ward: Ward) -> None:
+    ward.dead, ward.result = {"b"}, "cluster-store-unreachable"
+    ward.wait(times=5)
+    ward.job, ward.result = replace(ward.job, incarnation=1), "ok"  # its restore had begun
+    ward.wait()
+    assert ward.events() == ["cluster-store-unreachable", "healed"]
 
 
 @pytest.mark.parametrize("whole", [True, False])

@@ -119,6 +119,9 @@ class Ward:
         lost = self.silent_nodes(job)
         return Liveness(lost=lost) if lost else Liveness(not self.ended, self.ended, self.failed)
 
+    def lacks_proof(self, *_: Any) -> bool:
+        return self.result == "death-unproven"
+
     def check_health(
         self, _: ClusterJob, nodes: Sequence[str], __: Any, failed: bool = False
     ) -> HealthReport:

@@ -1,0 +1,74 @@
+"""The record of a job that is down: since when, what its policy waits for, and how to end the wait. Pure."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+RECOVERING = "recovering"
+NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
+"""The error codes with which a recovery says that it has too few spares."""
+NO_PROOF = ("death-unproven", "no-majority")
+NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
+_GIVEN_UP = ("out-of-tries", "not-watched")
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A loss of nodes from which a job has not yet come back. It is saved, for the status page and for the
+    runner that sees its end.
+    """
+
+    since: float
+    """When a runner last saw the job whole, or else first found the loss, in seconds since 1970."""
+    incarnation: int
+    started: str = ""
+    """When that incarnation began, in ISO 8601."""
+    nodes: list[str] = field(default_factory=list)
+    """The nodes that are lost now."""
+    trees: dict[str, str] = field(default_factory=dict)
+    """By tree number, the node that each lost tree was on."""
+    evidence: list[str] = field(default_factory=list)
+    code: str = RECOVERING
+    """`RECOVERING`, or the error code of the last refusal or failure."""
+    message: str = ""
+    waits_for: str = "its recovery"
+    """Completes the sentence "The policy waits for ..."."""
+    command: str = ""
+    """The command that ends the wait; empty if there is none."""
+
+    def with_loss(self, nodes: Sequence[str], lost: Sequence[str], evidence: Sequence[str]) -> Outage:
+        """Return this outage with the nodes that are `lost` now.
+
+        :param nodes: the node of each tree.
+        """
+        trees = {str(tree): node for tree, node in enumerate(nodes) if node in lost}
+        return replace(self, nodes=list(lost), trees=trees | self.trees, evidence=list(evidence))
+
+    def recovering(self, attempt: int, tries: int) -> Outage:
+        waits_for = f"its recovery, try {attempt} of {tries}"
+        return replace(self, code=RECOVERING, message="", waits_for=waits_for, command="")
+
+    def blocked(self, job: str, code: str, message: str, broken: Sequence[str]) -> Outage:
+        """Return this outage with the reason why the job was not recovered.
+
+        :param broken: the lost nodes that answer, but have a failed GPU.
+        """
+        silent = [node for node in self.nodes if node not in broken]
+        words = ["cw-snapshot", "recover", job, *(["--broken", ",".join(broken)] if broken else [])]
+        if code in NO_PROOF:
+            waits_for = f"proof that {', '.join(silent)} {'is' if len(silent) == 1 else 'are'} dead"
+            words += ["--assume-dead", ",".join(silent)]
+        elif code in NO_SPARE:
+            waits_for = "a spare" if len(self.nodes) == 1 else "spares"
+            words += ["--spares", ",".join(["NODE"] * len(self.nodes))]
+        elif code in _GIVEN_UP:
+            waits_for = "you: it does not try again"
+        elif code in NO_REPOSITORY:
+            waits_for, words = "the repository", []
+        elif code == "nothing-to-recover-from":
+            waits_for, words = "a snapshot of this run", []
+        else:
+            waits_for = "its next try"
+        return replace(self, code=code, message=message, waits_for=waits_for, command=shlex.join(words))

@@ -1,0 +1,166 @@
+"""Where the policy runner keeps its state: in the state directory, or in the cluster's store."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from cw_snapshot.coordinator.cluster_store.interface import (
+    ClusterStore,
+    ClusterStoreUnreachableError,
+    Document,
+    StoreConflictError,
+)
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.records.leader import check_term
+from cw_snapshot.coordinator.settings import Settings
+from cw_snapshot.coordinator.state import StateDamagedError, make_private_dir, read_json, write_json
+
+SCHEDULES = "policy/jobs"
+HEALING = "policy/healing"
+_KEPT = timedelta(days=180)
+
+
+class StateDocuments(ABC):
+    """One JSON document for each job, in the folders `SCHEDULES` and `HEALING`."""
+
+    term = ""
+    """The term of the leader that writes them; empty in the state directory, and for a reader."""
+
+    @abstractmethod
+    def read(self, folder: str, job: str) -> Any:
+        """Return a job's document, or None if it has none.
+
+        :raises StateDamagedError, ClusterStoreUnreachableError: it can't be read.
+        """
+
+    @abstractmethod
+    def write(self, folder: str, job: str, document: Document) -> None:
+        """Replace a job's document.
+
+        :raises NotLeaderError: another runner leads.
+        """
+
+    @abstractmethod
+    def read_all(self, folder: str) -> dict[str, Any]:
+        """Return all documents that are not damaged, by job id. The cost grows with their number."""
+
+    @abstractmethod
+    def delete_old(self) -> None:
+        """Delete documents that no runner has written for a long time."""
+
+    @abstractmethod
+    def place(self, folder: str, job: str) -> str:
+        """Return where a job's document is, for messages."""
+
+    @abstractmethod
+    def confirm(self) -> None:
+        """Raise NotLeaderError if another runner is known to lead. Passes while the store is away."""
+
+
+class LocalDocuments(StateDocuments):
+    """The files of a state directory, which only its own runner writes."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._state_dir = state_dir
+
+    def read(self, folder: str, job: str) -> Any:
+        return read_json(Path(self.place(folder, job)))
+
+    def write(self, folder: str, job: str, document: Document) -> None:
+        write_json(make_private_dir(self._state_dir / folder) / f"{job}.json", document)
+
+    def read_all(self, folder: str) -> dict[str, Any]:
+        found = {}
+        for path in (self._state_dir / folder).glob("*.json"):
+            with suppress(StateDamagedError):
+                found[path.stem] = read_json(path)
+        return found
+
+    def delete_old(self) -> None:
+        with suppress(OSError):
+            for path in (self._state_dir / SCHEDULES).iterdir():
+                if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
+                    path.unlink()
+
+    def place(self, folder: str, job: str) -> str:
+        return str(self._state_dir / folder / f"{job}.json")
+
+    def confirm(self) -> None:
+        pass
+
+
+class SharedDocuments(StateDocuments):
+    """The documents in a cluster's store, which only the leader of the runners writes."""
+
+    def __init__(self, store: ClusterStore, term: str = "") -> None:
+        self._store, self.term = store, term
+        self.away: ClusterStoreUnreachableError | None = None
+        """Why the store is away. While this is set every call fails at once, so that a runner does not wait
+        for the store once for each job. The election clears it.
+        """
+
+    @contextmanager
+    def _reaching(self) -> Iterator[None]:
+        if away := self.away:
+            raise away.with_traceback(None)
+        try:
+            yield
+        except ClusterStoreUnreachableError as error:
+            self.away = error
+            raise
+
+    def read(self, folder: str, job: str) -> Any:
+        with self._reaching():
+            found = self._store.get(f"{folder}/{job}.json")
+        return found.document if found else None
+
+    def write(self, folder: str, job: str, document: Document) -> None:
+        """The term is checked between reading the version and writing. So a leader that is stopped at any
+        point can't replace what its successor has written.
+        """
+        key = f"{folder}/{job}.json"
+        with self._reaching():
+            while True:
+                try:
+                    version = found.version if (found := self._store.get(key)) else None
+                except StateDamagedError as error:
+                    version = str(error.fields["version"])
+                check_term(self._store, self.term)
+                with suppress(StoreConflictError):
+                    self._store.put(key, document, version)
+                    return
+
+    def read_all(self, folder: str) -> dict[str, Any]:
+        with self._reaching():
+            return {PurePosixPath(key).stem: one.document for key, one in self._store.list(folder).items()}
+
+    def delete_old(self) -> None:
+        with self._reaching():
+            for key, found in (self._store.list(SCHEDULES) | self._store.list(HEALING)).items():
+                with suppress(StoreConflictError, KeyError, TypeError):
+                    if time.time() - found.document["wall"] > _KEPT.total_seconds():
+                        self._store.put(key, None, found.version)
+
+    def place(self, folder: str, job: str) -> str:
+        return f"{folder}/{job}.json in {self._store.name}"
+
+    def confirm(self) -> None:
+        with suppress(ClusterStoreUnreachableError), self._reaching():
+            check_term(self._store, self.term)
+
+
+def cluster_documents(settings: Settings) -> StateDocuments:
+    """Return, for reading, the documents of the jobs that were started with `--nodes`, and of prunes."""
+    store = open_store(settings)
+    return SharedDocuments(store) if store.shared else LocalDocuments(settings.state_dir)
+
+
+def documents_in(place: Path | StateDocuments) -> StateDocuments:
+    """Return `place`, or if that is a state directory, its documents."""
+    return LocalDocuments(place) if isinstance(place, Path) else place

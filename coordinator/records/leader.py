@@ -1,0 +1,49 @@
+"""Which policy runner leads a cluster, and the check that keeps a former leader from changing anything.
+
+The hold only elects the leader, who may be stopped and wake up after it has expired. So each new leader also
+writes a new term into a document, and the leader's writes and commands check that it is still there.
+"""
+
+from __future__ import annotations
+
+import os
+
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStore
+from cw_snapshot.errors import CwError, ExitCode
+
+HOLD = "policy/leader"
+KEY = "policy/leader.json"
+TERM = "CW_SNAPSHOT_LEADER_TERM"
+"""The environment variable in which the leader passes its term to the commands that it starts."""
+
+
+class NotLeaderError(CwError):
+    """The policy runner that began this work no longer leads. Nothing was changed.
+
+    Fix: none is needed; the new leader does the work.
+    """
+
+    code = "not-leader"
+    exit_code = ExitCode.REFUSED
+
+
+def current_leader(store: ClusterStore) -> str | None:
+    """Return the machine and pid of the policy runner that leads, or None if none does."""
+    return store.holder(HOLD) if store.shared else None
+
+
+def check_term(store: ClusterStore, term: str) -> None:
+    """Raise NotLeaderError if another term has begun since `term`."""
+    found = store.get(KEY)
+    if found is None or found.document.get("term") != term:
+        raise NotLeaderError
+
+
+def require_term(store: ClusterStore) -> None:
+    """In a command that a leader has started, raise NotLeaderError if that runner no longer leads.
+
+    Only the first call checks. A command that held its job while its runner led may finish, since the job may
+    be halfway stopped; from then on the job's epoch fences it.
+    """
+    if (term := os.environ.pop(TERM, "")) and store.shared:
+        check_term(store, term)
