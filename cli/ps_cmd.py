@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict
 
 import click
@@ -9,7 +10,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.records.jobs import start_findings
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import tree
@@ -27,18 +28,20 @@ def _processes(view: JobView) -> str:
         return "-"
 
 
-def _state(context: CommandContext, job: ClusterJob, unknown: set[str], listed: set[str]) -> str:
+def _state(
+    context: CommandContext, jobs: ClusterJobStore, job: ClusterJob, unknown: set[str], listed: set[str]
+) -> str:
     """Return a cluster job's state: `running` if all trees run, `partial` if some do, `unknown` if a node
     does not answer, and otherwise `ended` or `lost`.
 
     :param unknown: collects why nodes don't answer, so that each reason is printed once.
-    :param listed: the ids of the jobs that the state directory still lists as running.
+    :param listed: the ids of the jobs that are still listed as running.
     """
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, note_if_ended
     from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
     try:
-        jobs, cluster = context.store().cluster, context.cluster()
+        cluster = context.cluster()
         now, trees = current_tree_states(jobs, job, cluster)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
@@ -59,6 +62,17 @@ def _state(context: CommandContext, job: ClusterJob, unknown: set[str], listed: 
         return "partial"
     ended = job.stopped or all(one.state == wire.JobFacts.ENDED for one in facts)
     return "ended" if ended else "lost"
+
+
+def _read_again(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
+    """Return a job's record after its nodes were asked, which may have settled a migration."""
+    from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+
+    with suppress(CwError):
+        if jobs.outage(job.id):  # then only the nodes know of it
+            return current_record(jobs, job, context.cluster())
+        return jobs.find(job.id) or job
+    return job
 
 
 def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[str, ...]]:
@@ -91,12 +105,13 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         known = [job for job in read_records(on_nodes.names(), on_nodes.find, note) if job]
     else:
         views, known = store.all_running(note), on_nodes.active(note)
-    unknown, listed = set[str](), set(on_nodes.index.entries())
-    states = {job.id: _state(context, job, unknown, listed) for job in known}
+    unknown, listed = set[str](), on_nodes.listed()
+    states = {job.id: _state(context, on_nodes, job, unknown, listed) for job in known}
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
-        on_nodes.index.add_missing(job for job, state in states.items() if state in ("running", "partial"))
-    known = [on_nodes.find(job.id) or job for job in known]  # asking may have settled a migration
+        running = {job for job, state in states.items() if state in ("running", "partial")}
+        on_nodes.list_again(running - listed)
+    known = [_read_again(context, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
 
     def text() -> None:
@@ -128,5 +143,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         },
         text,
     )
+    if outage := next(filter(None, map(on_nodes.outage, ["", *states])), None):
+        note(
+            printable(f"note: jobs on nodes are listed as this machine has last read them. {outage.message}")
+        )
     for reason in sorted(unknown):
         note(f"note: the state of jobs on nodes is unknown. {reason}")

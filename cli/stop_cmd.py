@@ -19,7 +19,9 @@ from cw_snapshot.errors import ExitCode, UsageError
     ExitCode.REFUSED,
     ExitCode.NOT_FOUND,
     ExitCode.ABORTED,
+    ExitCode.UNREACHABLE,
     meanings={
+        ExitCode.UNREACHABLE: "the cluster's store is away; the job has ended, but repeat the command",
         ExitCode.REFUSED: "the job is being restored",
         ExitCode.ABORTED: "the job was killed, and has not ended yet; or a node does not answer, and the job "
         "has ended on the others",

@@ -143,7 +143,7 @@ def take_command(
     store = context.store()
     if container is not None or pod is not None:
         job, pid = job_in(
-            by_pod(pod or "") if container is None else by_name(container), job, context.settings.state_dir
+            by_pod(pod or "") if container is None else by_name(container), job, context.settings
         )
     elif pid is not None:
         for view in store.all_running(note):

@@ -134,7 +134,11 @@ def read_record(path: Path, form: type[T]) -> T | None:
 
     :raises StateDamagedError: a field is missing.
     """
-    document = read_json(path)
+    return parse_record(read_json(path), form, path)
+
+
+def parse_record(document: Any, form: type[T], path: object) -> T | None:
+    """As :func:`read_record`, for a document that was read from `path`."""
     if document is None:
         return None
     try:
@@ -149,7 +153,12 @@ def read_typed(path: Path, form: type[T]) -> T | None:
     Use it for records that are listed together: a wrong type must fail the loading of that one record, not
     the code that later goes through the list.
     """
-    record = read_record(path, form)
+    return parse_typed(read_json(path), form, path)
+
+
+def parse_typed(document: Any, form: type[T], path: object) -> T | None:
+    """As :func:`read_typed`, for a document that was read from `path`."""
+    record = parse_record(document, form, path)
     for part in fields(form) if record else ():
         value, kind = getattr(record, part.name), str(part.type)
         fits = isinstance(value, _TYPES.get(kind.partition("[")[0], object))

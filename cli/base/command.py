@@ -75,8 +75,8 @@ class CommandContext:
         require_root()
         secure_state_dir(make_private_dir(self.settings.state_dir))
         if (uid := caller_context.ordinary_uid()) is not None:
-            return UserJobRecords(self.settings.state_dir, uid)
-        return JobRecords(self.settings.state_dir)
+            return UserJobRecords(self.settings.state_dir, uid, self.settings)
+        return JobRecords.of(self.settings)
 
     def repository(self) -> Repository:
         from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask

@@ -65,6 +65,7 @@ def _names(kind: NameKind, settings: Settings) -> Iterator[str]:
     if NameKind.JOB in kind:
         yield from _jobs(settings.state_dir, "jobs", "/job.json")
         yield from _jobs(settings.state_dir, "cluster-jobs", ".json")
+        yield from (path.stem for path in settings.state_dir.glob("last-read/*.json"))  # of a shared store
         yield from (job for job, _ in _stored(settings) or ())
     if NameKind.SNAPSHOT in kind:
         yield from _snapshots(settings)

@@ -147,13 +147,14 @@ class AgentClient:
         chosen = dict([*service.KEEPALIVE, *options, ("grpc.enable_http_proxy", 0)])
         self.channel = wait_for(_channel(address, credentials, [*chosen.items(), name]))
 
-    def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT) -> wire.NodeFacts:
+    def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT, epoch: int = 0) -> wire.NodeFacts:
         """Ask for the node's cw-snapshot version, network interfaces and running jobs.
 
         :param job: the node also reports whether this job runs there, and the sequence number (epoch) of its
             newest operation.
+        :param epoch: from now on, the node refuses to start, restore or end the job for a lower one.
         """
-        facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job), limit)
+        facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job, epoch=epoch), limit)
         return facts
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
@@ -181,14 +182,16 @@ class AgentClient:
         processes: list[dict[str, Any]] = json.loads(found.processes)
         return processes
 
-    def end(self, job: str, tree: int, grace: timedelta, incarnation: int = 0) -> wire.JobFacts:
+    def end(
+        self, job: str, tree: int, grace: timedelta, incarnation: int | None = None, epoch: int = 0
+    ) -> wire.JobFacts:
         """Stop a tree, with SIGKILL after `grace`.
 
-        :param incarnation: stop only this one; 0 for any.
+        :param incarnation: stop only this one; None for any. Older agents take 0 for any too.
+        :param epoch: the node refuses if it has seen a higher one; 0 for no check.
         """
-        request = wire.EndRequest(
-            job=job, grace_seconds=grace.total_seconds(), tree=tree, incarnation=incarnation
-        )
+        request = wire.EndRequest(job=job, grace_seconds=grace.total_seconds(), tree=tree, epoch=epoch)
+        request.incarnation, request.exact = incarnation or 0, incarnation is not None
         facts: wire.JobFacts = self._call("End", request, CALL_TIMEOUT + 2 * grace)
         return facts
 

@@ -5,12 +5,13 @@ job's record.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
@@ -52,18 +53,24 @@ def settle(
     *,
     known: MigrationOutcome | None = None,
     assume_dead: Collection[str] = (),
+    recording: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> SettledMigration:
     """Finish an interrupted migration: find out whether it was committed or aborted, write that into the
     job's record, and send it to every node involved. The caller holds the job's lock.
 
+    With a shared store the nodes come first, since the job may be paused until they know. Other commands
+    learn the outcome from them meanwhile.
+
     :param known: the outcome, if the caller knows it.
+    :param recording: wraps the writes that follow the nodes' answers.
     :raises MigrationUndecidedError: no node that answers knows the outcome.
     """
     with cluster.connect([node for node in migration.nodes if node in cluster.nodes]) as clients:
         outcome = MigrationOutcome(
             known or migration.verdict or _learn_outcome(migration, clients, assume_dead)
         )
-        jobs.record_outcome(migration, outcome)
+        if not jobs.shared:
+            jobs.record_outcome(migration, outcome)
         silent: list[str] = []
         dead = set(assume_dead)
         prepared, deadline = list(clients), time.monotonic() + deadlines.GO.total_seconds()
@@ -73,8 +80,11 @@ def settle(
             dead -= {n for n, a in answers.items() if not isinstance(a, CwError)}
             if prepared := [n for n, a in answers.items() if not isinstance(a, CwError) and a.parked]:
                 time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
-    if not silent and not prepared:
-        jobs.close_migration(migration.job)
+    with recording():
+        if jobs.shared:
+            jobs.record_outcome(migration, outcome)
+        if not silent and not prepared:
+            jobs.close_migration(migration.job)
     return SettledMigration(outcome, silent + prepared, sorted(dead))
 
 
@@ -121,7 +131,7 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
                     settle(jobs, migration, cluster)
-        except BusyError:  # its command lives, but may lag behind the nodes
+        except (BusyError, ClusterStoreUnreachableError):  # the record may lag behind the nodes
             with suppress(CwError), cluster.connect([migration.decider]) as clients:
                 if (
                     clients[migration.decider].settle(migration.operation, None).verdict

@@ -18,7 +18,9 @@ from cw_snapshot.coordinator.cluster.agents import (
     answers_of,
     ask_all,
 )
+from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
@@ -43,7 +45,7 @@ _DEFAULT_PORT = 29400
 """The rendezvous port of a job on nodes: torchrun's default (torch/distributed/run.py). Jobs have their own
 pid namespaces but share the network.
 """
-_OPTIONAL_NODE_TIMEOUT = timedelta(seconds=2)
+OPTIONAL_NODE_TIMEOUT = timedelta(seconds=2)
 """Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
 _POLL_INTERVAL = timedelta(seconds=5)
 """How often to ask the nodes whether a job is still running."""
@@ -87,6 +89,7 @@ def refuse_if_running(
     operation: str = "",
     *,
     patient: bool = True,
+    epoch: int = 0,
 ) -> Cluster:
     """Before a start or restore, check with the cluster's nodes that no earlier incarnation of the job still
     runs, and that no other restore of it is under way.
@@ -97,12 +100,14 @@ def refuse_if_running(
     :param assume_dead: nodes that need not answer. If one does, its answer counts.
     :param operation: the id of the caller's own restore, which is ignored.
     :param patient: False if nodes outside `nodes` need not answer, even if they are only slow.
+    :param epoch: that of the caller's hold; `nodes` refuse earlier holders from now on.
     :return: the nodes that have answered.
     :raises ClusterJobRunsError, NodesMayRunJobError, JobBeingRestoredError: the job runs, may run, or is
         being restored.
     """
     needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
-    answers, slow = describe_nodes_patiently(job, cluster, needed, assume_dead if patient else cluster.nodes)
+    optional = assume_dead if patient else cluster.nodes
+    answers, slow = describe_nodes_patiently(job, cluster, needed, optional, epoch)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
         raise ClusterJobRunsError(job=job, nodes=", ".join(running))
     _refuse_if_restored(job, answers, operation)
@@ -136,24 +141,28 @@ def _refuse_if_restored(
 
 
 def describe_nodes(
-    job: str, cluster: Cluster, needed: Collection[str]
+    job: str, cluster: Cluster, needed: Collection[str], epoch: int = 0
 ) -> dict[str, wire.NodeFacts | CwError]:
     """Ask every node's agent whether it runs or restores a job, and return the answer or error by node. Nodes
-    that are not in `needed` get a shorter timeout.
+    that are not in `needed` get a shorter timeout, and are not told the `epoch`.
     """
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
-                node: partial(
-                    client.describe, job, CALL_TIMEOUT if node in needed else _OPTIONAL_NODE_TIMEOUT
-                )
+                node: partial(client.describe, job, CALL_TIMEOUT, epoch)
+                if node in needed
+                else partial(client.describe, job, OPTIONAL_NODE_TIMEOUT)
                 for node, client in clients.items()
             }
         )
 
 
 def describe_nodes_patiently(
-    job: str, cluster: Cluster, needed: Collection[str] = (), assume_dead: Collection[str] = ()
+    job: str,
+    cluster: Cluster,
+    needed: Collection[str] = (),
+    assume_dead: Collection[str] = (),
+    epoch: int = 0,
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
     """Ask every node's agent whether it runs or restores a job. Agents that are up but did not answer in time
     are asked again, with the full timeout.
@@ -167,7 +176,7 @@ def describe_nodes_patiently(
         signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
         return [node for node in late if signs[node] is ProbeResult.LISTENS]
 
-    answers = describe_nodes(job, cluster, needed)
+    answers = describe_nodes(job, cluster, needed, epoch)
     if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
         return answers, []
     later = describe_nodes(job, cluster.only(again), again)
@@ -204,7 +213,7 @@ def current_tree_states(
             job = now if now.incarnation == job.incarnation else job
             trees, before, now = tree_states(job, cluster), now, current_record(jobs, job, cluster)
             if now.nodes == before.nodes or now.incarnation != job.incarnation:
-                return job, trees
+                return job, trees_of_copy(jobs, job, trees, cluster)
     except MigrationUndecidedError as error:
         return job, dict.fromkeys(range(len(job.nodes)), error)
 
@@ -214,12 +223,11 @@ def is_stable(
 ) -> bool:
     """Return whether the job record and tree states that :func:`current_tree_states` returned are still up to
     date: no restore of the job is under way or has finished since, and the nodes report the same states
-    again.
+    again. While the store is away, the nodes alone say so.
     """
-    return not jobs.is_changing(job.id) and current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (
-        job,
-        trees,
-    )
+    if not jobs.outage(job.id) and jobs.is_changing(job.id):
+        return False
+    return current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
 
 
 def note_if_ended(
@@ -279,13 +287,19 @@ class RunningCheck:
 
 
 def end(
-    job: str, nodes: Sequence[str], cluster: Cluster, grace: timedelta, assume_dead: Collection[str] = ()
+    job: str,
+    nodes: Sequence[str],
+    cluster: Cluster,
+    grace: timedelta,
+    assume_dead: Collection[str] = (),
+    epoch: int = 0,
 ) -> list[tuple[str, wire.JobFacts]]:
     """Stop all trees of a job in parallel, including those that another machine started.
 
     :param nodes: the node of each tree, as far as we know.
     :param grace: the time between SIGTERM and SIGKILL.
     :param assume_dead: nodes that need not answer. If one does, the job is stopped there too.
+    :param epoch: trees that a later holder of the job has started are left alone; 0 to stop all.
     :return: each tree's node and final state.
     :raises JobMayRunError: a node does not answer; the others have stopped their trees.
     :raises JobBeingRestoredError: a restore is under way, so the job would run again in a moment.
@@ -299,7 +313,7 @@ def end(
     ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
     while left := [each for each in trees if each not in ends]:
         with cluster.connect([node for _, node in left]) as clients:
-            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace) for t, n in left})
+            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace, epoch=epoch) for t, n in left})
         trees |= dict.fromkeys(_migrated_away(job, ends, reached))
     silent = {node: end for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     if silent:
@@ -368,9 +382,12 @@ def start(
         leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):
         known = jobs.find(request.job)
-        awake = refuse_if_running(request.job, known.may_run_on if known else [], cluster, assume_dead)
+        before, epoch = known.may_run_on if known else [], jobs.epoch(request.job)
+        awake = refuse_if_running(
+            request.job, before, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
+        )
         with cluster.connect(nodes) as clients:
-            facts = answers_of(ask_all({node: client.describe for node, client in clients.items()}))
+            facts = answers_of(ask_all({n: partial(c.describe, request.job) for n, c in clients.items()}))
             chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
             record = ClusterJob(
                 id=request.job,
@@ -391,6 +408,9 @@ def start(
                 for tree, node in enumerate(nodes)
             }
             record = replace(record, start_findings=start_checks.findings(request, clients, wanted))
+            epoch = jobs.confirm(request.job, max(one.fence for one in facts.values()))
+            for one in wanted.values():
+                one.epoch = epoch
             starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
             answers = {}
             try:
@@ -400,10 +420,17 @@ def start(
                     answers_of(answers)
             except CwError:
                 started = [t for t, answer in answers.items() if not isinstance(answer, CwError)]
-                ask_all({t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started})
+                ends = {t: partial(clients[nodes[t]].end, request.job, t, timedelta()) for t in started}
+                ask_all({tree: partial(call, epoch=epoch) for tree, call in ends.items()})
                 raise
             if request.lease:
-                record = jobs.update(record, lease=request.lease.total_seconds())
+                try:
+                    record = jobs.update(record, lease=request.lease.total_seconds())
+                except ClusterStoreUnreachableError as error:
+                    error.evidence.append(
+                        "the job runs with its lease, but its record does not name the lease"
+                    )
+                    raise
     return record
 
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -60,7 +59,11 @@ class EndedJob:
 
 
 def wait(
-    state_dir: Path, job: ClusterJob, cluster: Cluster, tell: Callable[[str], None], poll: timedelta = _POLL
+    jobs: ClusterJobStore,
+    job: ClusterJob,
+    cluster: Cluster,
+    tell: Callable[[str], None],
+    poll: timedelta = _POLL,
 ) -> EndedJob:
     """Wait until no tree of a job is running, even in an incarnation that starts meanwhile.
 
@@ -69,7 +72,6 @@ def wait(
     :param tell: receives one notice for each unreachable node.
     """
     silent: set[str] = set()
-    jobs = ClusterJobStore(state_dir)
     while True:
         job, trees = current_tree_states(jobs, jobs.find(job.id) or job, cluster)
         facts: dict[int, wire.JobFacts] = {}

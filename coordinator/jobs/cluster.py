@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.cluster import jobs, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
+from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.jobs.handle import JobEnvironment, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.jobs.local import LocalJobHandle
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
@@ -27,11 +29,22 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.operation_records import operations_dir, running_restore
 from cw_snapshot.coordinator.records.operations.abort import abort
-from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.coordinator.state import BusyError
+from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import LogBlock, ReadLog
+
+
+class StopUnrecordedError(CwError):
+    """Job {job} has ended on {nodes}, but the cluster's store has not recorded that.
+
+    Fix: when the store is back, repeat `cw-snapshot stop {job}`. Until then a policy may recover the job.
+    """
+
+    code = "stop-unrecorded"
+    exit_code = ExitCode.UNREACHABLE
 
 
 class ClusterJobHandle(JobHandle):
@@ -67,7 +80,8 @@ class ClusterJobHandle(JobHandle):
 
     def refuse_if_running(self, assume_dead: Sequence[str] = ()) -> None:
         known = self._records.find(self.id)
-        jobs.refuse_if_running(self.id, known.may_run_on if known else [], self._cluster, assume_dead)
+        nodes = known.may_run_on if known else []
+        jobs.refuse_if_running(self.id, nodes, self._cluster, assume_dead, patient=not self._records.shared)
 
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
         self.environment.store.refuse_if_running(self.id)
@@ -113,21 +127,47 @@ class ClusterJobHandle(JobHandle):
     def stop(self, grace: timedelta, assume_dead: Sequence[str] = ()) -> JobReport:
         """Stop the job on all its nodes, with SIGKILL after `grace`. This also works for a job that another
         machine has started, and of which we have no record.
+
+        :raises StopUnrecordedError: the trees have ended, but the store is away.
         """
         from cw_snapshot.coordinator.cluster.cached_snapshots import CachedSnapshots
 
-        if (known := self._records.find(self.id)) is not None:
-            known = self._records.mark_stop_requested(known)
-        trees = jobs.end(self.id, known.nodes if known else [], self._cluster, grace, assume_dead)
-        if known is not None:
-            self._records.mark_stopped(known)
-        elif not trees:
+        known, epoch, outage = None, 0, None
+        try:
+            if (known := self._records.find(self.id)) is not None:
+                epoch = self._fence(known)
+                known = self._records.mark_stop_requested(known)
+        except ClusterStoreUnreachableError as error:
+            outage = error
+        trees = jobs.end(self.id, known.nodes if known else [], self._cluster, grace, assume_dead, epoch)
+        if known is not None and not outage:
+            try:
+                self._records.mark_stopped(known)
+            except ClusterStoreUnreachableError as error:
+                outage = error
+        if outage:
+            ended = ", ".join(dict.fromkeys(node for node, _ in trees))
+            raise (
+                StopUnrecordedError(job=self.id, nodes=ended, evidence=[outage.message]) if ended else outage
+            )
+        if known is None and not trees:
             return LocalJobHandle(self.id, self.environment).stop(grace, assume_dead)
         CachedSnapshots(self.environment.settings, self.id).job_stopped()
         nodes = [node for node, _ in trees]
         document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in trees]}
         where = ", ".join(dict.fromkeys(nodes)) or "nodes that are assumed dead"
         return JobReport(document, f"{self.id} has ended on {where}")
+
+    def _fence(self, known: ClusterJob) -> int:
+        """Take over from commands that have lost their hold on the job, and return our epoch. Return 0 if a
+        command is at work, which must not keep the job from being stopped.
+        """
+        if self._records.shared:
+            with suppress(BusyError), self._records.lock(self.id):
+                if self._records.find(self.id) == known:
+                    limit = jobs.OPTIONAL_NODE_TIMEOUT
+                    return fence_nodes(self._records, self.id, self._cluster, known.may_run_on, limit)
+        return 0
 
     def terminate(self) -> None:
         """Stop the job on all its nodes because the scheduler has sent SIGTERM. A running recovery is aborted
@@ -144,13 +184,18 @@ class ClusterJobHandle(JobHandle):
 
     def wait(self) -> JobExit:
         env = self.environment
-        ended = wait.wait(env.settings.state_dir, self._record(), self._cluster, env.log)
+        ended = wait.wait(self._records, self._record(), self._cluster, env.log)
         text = f"{self.id} has ended on all its nodes"
         return JobExit(ended.to_json(), text, ended.exit_code, ended.job.started, ended.exit_code != 0)
 
     @contextmanager
     def log_readers(self, nodes: Sequence[str] = ()) -> Iterator[dict[str, ReadLog]]:
         job = self._record()
+        if self._records.outage(self.id):
+            job = current_record(self._records, job, self._cluster)
+            trees = jobs.tree_states(job, self._cluster)
+            if doubt := doubt_about_copy(self._records, job, trees, self._cluster):
+                raise doubt
         if unknown := sorted(set(nodes) - set(job.nodes)):
             raise UsageError(what=f"job {job.id} runs on {', '.join(job.nodes)}, not on {', '.join(unknown)}")
         names, cluster = participant_names(job.nodes), self._cluster
@@ -158,15 +203,21 @@ class ClusterJobHandle(JobHandle):
         with ExitStack() as stack:
             client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
 
-            def node_of(tree: int) -> str:
+            def nodes_now() -> list[str]:
                 now = current_record(self._records, job, cluster)
-                return (now if now.incarnation == job.incarnation else job).nodes[tree]
+                return (now if now.incarnation == job.incarnation else job).nodes
+
+            placed = nodes_now()
 
             def read(tree: int, offset: int, tail: int | None) -> LogBlock:
-                node = node_of(tree)
+                nonlocal placed
+                if not self._records.shared:  # a store is not asked for each block of each tree
+                    placed = nodes_now()
+                node = placed[tree]
                 block: LogBlock = client(node).log(job.id, tree, offset, tail)
-                # A tree that has ended on this node may only have migrated.
-                return replace(block, ended=block.ended and node_of(tree) == node)
+                if block.ended:  # on this node; it may only have migrated
+                    placed = nodes_now()
+                return replace(block, ended=block.ended and placed[tree] == node)
 
             yield {names[tree]: partial(read, tree) for tree in wanted}
 

@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.jobs.handle import LOCAL_NODE, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import termination
@@ -37,13 +38,17 @@ class LocalJobHandle(JobHandle):
 
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
         env = self.environment
-        if (known := env.store.cluster.find(self.id)) is None:
-            return
+        try:
+            if (known := env.store.cluster.find(self.id)) is None:
+                return
+        except ClusterStoreUnreachableError:  # a job of one machine needs no store; the nodes know what runs
+            known = None
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs
 
-            jobs.refuse_if_running(self.id, known.may_run_on, env.load_cluster(), assume_dead)
-        elif not known.stopped:
+            needed, patient = known.may_run_on if known else [], not env.store.cluster.shared
+            jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
+        elif known and not known.stopped:
             nodes = ", ".join(known.nodes)
             env.log(f"note: {self.id} was a job on {nodes} too; without a cluster file they can't be asked")
 

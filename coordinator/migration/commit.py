@@ -7,8 +7,12 @@ finishes the migration (coordinator/cluster/interrupted_migration.py).
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, settle
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
@@ -42,6 +46,27 @@ class TwoPhaseCommit:
     def __init__(self, jobs: ClusterJobStore, cluster: Cluster) -> None:
         self._jobs, self._cluster = jobs, cluster
         self._open: OpenMigration | None = None
+        self._announced: OpenMigration | None = None
+        self._prepared: OpenMigration | None = None
+        self.unrecorded: CwError | None = None
+        """Why the store did not take the last write. The migration then stays open there, and the next
+        command that reads the job's record finishes it.
+        """
+
+    @contextmanager
+    def _recording(self) -> Iterator[None]:
+        self.unrecorded = None
+        try:
+            yield
+        except (ClusterStoreUnreachableError, HoldLostError) as error:
+            self.unrecorded = error
+
+    def announce(self, planned: OpenMigration) -> None:
+        """Before the pause, record in a shared store the migration as it is planned. The pause must not wait
+        for that store, and the nodes must not commit what it does not know.
+        """
+        self._jobs.save_migration(planned)
+        self._announced = planned
 
     @property
     def is_open(self) -> bool:
@@ -51,22 +76,28 @@ class TwoPhaseCommit:
         return self._open is not None
 
     def prepare(self, migration: OpenMigration) -> None:
-        """Record in the state directory that a migration is about to commit, so that a later command can
-        finish it if this one dies. Call it before the phase YIELD, in which the nodes prepare the commit.
+        """Record that a migration is about to commit, so that a later command can finish it if this one dies.
+        Call it before the phase YIELD, in which the nodes prepare the commit.
         """
-        self._jobs.save_migration(migration)
-        self._open = migration
+        self._jobs.revise_migration(migration)
+        self._open = self._prepared = migration
 
     def record_commit(self) -> None:
         """Put the destination nodes into the job's record. This must precede the end of the source trees, or
         the job would seem dead.
         """
         assert self._open is not None, "prepare comes first"
-        self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
+        with self._recording():
+            self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
+
+    def job_after(self, settled: SettledMigration | None) -> ClusterJob | None:
+        """Return the job's record after a commit that the store has not taken; else None."""
+        went = settled is None or settled.verdict is MigrationOutcome.WENT
+        return self._prepared.job_after if self._prepared and self.unrecorded and went else None
 
     def conclude(self, barrier: Barrier, *, committed: bool) -> SettledMigration | None:
-        """Close the state directory's record of the unfinished migration. If the migration did not get
-        through all its phases, first tell every node whether it was committed or aborted.
+        """Close the record of the unfinished migration. If the migration did not get through all its phases,
+        first tell every node whether it was committed or aborted.
 
         :param committed: the destination node that decides the outcome has confirmed the commit.
         :returns: the outcome, and the nodes that have not confirmed it; None if all phases were done, or no
@@ -74,9 +105,14 @@ class TwoPhaseCommit:
         :raises MigrationUndecidedError: no node that answers knows the outcome.
         """
         if self._open is None:
+            if self._announced:
+                with self._recording():
+                    self._jobs.close_migration(self._announced.job)
             return None
         if barrier.outcome is BarrierOutcome.DONE:
-            self._jobs.close_migration(self._open.job)
+            if not self.unrecorded:
+                with self._recording():
+                    self._jobs.close_migration(self._open.job)
             self._open = None
             return None
         known = None
@@ -84,7 +120,7 @@ class TwoPhaseCommit:
             known = MigrationOutcome.WENT
         elif barrier.outcome is BarrierOutcome.ABORTED:
             known = MigrationOutcome.ENDED
-        return settle(self._jobs, self._open, self._cluster, known=known)
+        return settle(self._jobs, self._open, self._cluster, known=known, recording=self._recording)
 
 
 def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:

@@ -89,6 +89,7 @@ def _attempt(
     options = {"from": list(request.sources), "to": list(request.destinations), "force": request.force}
     report = MigrationReport(request.job, retries=attempt.earlier)
     with executor.session("migrate", request.job, None if plan_only else {"options": options}, progress):
+        executor.store.cluster.require_store(request.job)
         job = executor.job(request.job)
         if earlier := executor.store.cluster.open_migration(job.id):
             if not plan_only:
@@ -203,8 +204,12 @@ class _Migration:
                 deadlines.NETWORK if self._commit.is_open else deadlines.GIVE_UP
             )
             self._update_report()
+        job = self._commit.job_after(settled) or self._executor.job(self._job.id)
+        if unrecorded := self._commit.unrecorded:
+            fix = f"`cw-snapshot settle {job.id}`, or any other command about the job, will do it"
+            self._report.notes.append(f"the outcome is not recorded yet; {fix}. {unrecorded.message}")
         if settled is not None:
-            self._report.notes += refuse_if_waiting(self._executor.job(self._job.id), settled)
+            self._report.notes += refuse_if_waiting(job, settled)
         if settled is not None and settled.verdict is MigrationOutcome.WENT:
             self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
@@ -212,7 +217,7 @@ class _Migration:
         if self._plan_only:
             self._report.findings += self._too_slow()
         else:
-            self._refuse_if_lost()
+            self._refuse_if_lost(job)
 
     @property
     def _is_committed(self) -> bool:
@@ -251,6 +256,9 @@ class _Migration:
             self._update_report()
             if bad := remaining_refusals(self._too_slow(), force=self._request.force):
                 raise MigrationRefusedError(bad)
+            if self._executor.store.cluster.shared:
+                plans = self._of_sources(migration_messages.PLAN)
+                self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
             self._executor.stage("pause")
         elif phase is Phase.REBUILD:
             ends = connections.reported_ends(self._of_sources(migration_messages.SKELETON).values())
@@ -266,13 +274,15 @@ class _Migration:
             self._transport.attach_inputs(inputs)
         elif phase is Phase.YIELD:
             ignore_signals()  # finishing is now quicker than going back
-            assert self._report.operation is not None
-            after, nodes = asdict(self._rerouting.job_after(self._sockets)), list(dict.fromkeys(self._nodes))
-            self._commit.prepare(
-                OpenMigration(self._report.operation, self._job.id, self._decider, nodes, after)
-            )
+            self._commit.prepare(self._opened(self._sockets))
         elif phase is Phase.COMPLETE:
             self._commit.record_commit()
+
+    def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
+        """Return the record of this migration, for migrating trees with these sockets."""
+        assert self._report.operation is not None
+        after, nodes = asdict(self._rerouting.job_after(sockets)), list(dict.fromkeys(self._nodes))
+        return OpenMigration(self._report.operation, self._job.id, self._decider, nodes, after)
 
     @property
     def _sockets(self) -> dict[int, list[SocketJson]]:
@@ -334,8 +344,7 @@ class _Migration:
             **{key: figures[key] for key in TREE_FIELDS if key in figures},
         }
 
-    def _refuse_if_lost(self) -> None:
-        job = self._executor.job(self._job.id)
+    def _refuse_if_lost(self, job: ClusterJob) -> None:
         lost = [
             job.nodes[tree]
             for tree, facts in tree_states(job, self._executor.cluster).items()

@@ -44,6 +44,7 @@ from cw_snapshot.coordinator.records.jobs.local import (
     JobState,
     JobStore,
     JobView,
+    check_name,
     tree_stores,
 )
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_of
@@ -127,6 +128,8 @@ class Agent:
         self._settings = settings
         self._epochs = Epochs(settings.state_dir / "epochs.json")
         self._epochs.trim()
+        self._fences = Epochs(settings.state_dir / "fences.json")
+        """By job: see `NodeFacts.fence` in agent.proto."""
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {
             name: value
@@ -187,6 +190,7 @@ class Agent:
         jobs. If a record is damaged the call fails, since a wrong "no" could start the job twice.
         """
         state_dir, job = self._settings.state_dir, request.job
+        fence = self._raise_fence(job, request.epoch)
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         runs = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
         return wire.NodeFacts(
@@ -200,14 +204,28 @@ class Agent:
                 for name, addresses in netns.addresses().items()
             ],
             newest_epoch=self._epochs.newest_of_trees(request.job),
+            fence=fence,
             running_trees=[tree for tree in runs if tree is not None],
             restores=self._restores(request.job),
             running_jobs=sorted({*running_jobs(state_dir), *([job] if runs else [])}),
             standbys=[json.dumps(asdict(one)) for one in self._standbys.waiting(request.job)],
         )
 
+    def _raise_fence(self, job: str, epoch: int) -> int:
+        """Raise a job's fence to `epoch`, unless that is 0, and return the fence."""
+        if epoch:
+            with suppress(OSError):  # a full disk must not keep a job from being stopped
+                self._fences.begin(check_name("job id", job), epoch)
+        return self._fences.newest(job)
+
+    def _refuse_if_fenced(self, job: str, epoch: int, *, raising: bool = True) -> None:
+        """Raise OldEpochError for a command whose job another one has taken over. Epoch 0 always passes."""
+        if epoch and (fence := self._raise_fence(job, epoch if raising else 0)) > epoch:
+            raise OldEpochError(epoch=epoch, job=job, seen=fence)
+
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
         check_folder(request.folder)
+        self._refuse_if_fenced(request.job, request.epoch)
         with callers_limits():
             inherited = InheritedSettings.from_wire(request.inherited).with_network_limits()
         wanted = StartRequest(
@@ -224,6 +242,11 @@ class Agent:
         place = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
         start_tree(store, wanted, request.environment, place)
+        try:  # a newer command may just have been told that no tree runs here
+            self._refuse_if_fenced(request.job, request.epoch, raising=False)
+        except OldEpochError:
+            stop(store, request.job, timedelta())
+            raise
         return _job_facts(store.find(request.job))
 
     def job(self, request: wire.JobQuery) -> wire.JobFacts:
@@ -262,9 +285,10 @@ class Agent:
         grace = min(timedelta(seconds=request.grace_seconds), _USERS_GRACE if _user() else timedelta.max)
         store = self._store(request.tree)
         found = self.job(wire.JobQuery(job=request.job, tree=request.tree))
-        other = request.incarnation and found.incarnation != request.incarnation
+        other = (request.incarnation or request.exact) and found.incarnation != request.incarnation
         if found.state == wire.JobFacts.UNKNOWN or other:
             return found
+        self._refuse_if_fenced(request.job, request.epoch)
         with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
             facts = _job_facts(stop(store, request.job, grace))
         self.forget_old_addresses()
@@ -363,6 +387,8 @@ class Agent:
                 check_job_limit(self._settings, of_uid(uid), begin.job)
             self.forget_old_addresses()
             tree = f"{begin.job}/{begin.tree}"
+            if not service.is_plan(begin):
+                self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
             if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
                 seen = self._epochs.newest(tree)
                 raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)

@@ -8,7 +8,7 @@ import json
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -24,10 +24,12 @@ from cw_snapshot.coordinator.cluster.agents import (
     ask_all,
     ask_each,
 )
+from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
-from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running
+from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
+from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.operations import failures, incarnations
@@ -65,6 +67,7 @@ from cw_snapshot.coordinator.records.operation_records import last_durable_secon
 from cw_snapshot.coordinator.records.operations.recording import new_operation_id
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError
+from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
@@ -95,6 +98,8 @@ class ClusterExecutor(Executor):
         self._bytes: dict[str | None, tuple[int, int]] = {}
         self._sums = (0, 0)
         self._transport: AgentTransport | None = None
+        self._taken: ClusterJob | None = None
+        """During a take with a shared store, the job's record. The pause must not wait for that store."""
 
     @property
     def cluster(self) -> Cluster:
@@ -105,12 +110,30 @@ class ClusterExecutor(Executor):
         return self._loaded
 
     def job(self, job: str) -> ClusterJob:
-        if (found := self.store.cluster.find(job)) is None:
+        if (found := self._taken or self.store.cluster.find(job)) is None:
             raise JobNotFoundError(job=job)
         return found
 
-    def _lock(self, job: str) -> AbstractContextManager[None]:
-        return self.store.cluster.lock(job)
+    @contextmanager
+    def _lock(self, job: str, kind: str) -> Iterator[None]:
+        jobs = self.store.cluster
+        with jobs.lock_for_take(job) if kind == "take" else jobs.lock(job):
+            if kind == "take" and jobs.shared:
+                self._taken = self._record_to_take(job)
+            try:
+                yield
+            finally:
+                self._taken = None
+
+    def _record_to_take(self, job: str) -> ClusterJob:
+        """Return the record of a locked job. If it is a local copy, its nodes must confirm it."""
+        jobs = self.store.cluster
+        record = current_record(jobs, self.job(job), self.cluster)
+        if record.nodes != self.nodes:
+            raise BusyError(job=job, evidence=["it has just been moved to other nodes"])
+        if jobs.outage(job):
+            answers_of(trees_of_copy(jobs, record, tree_states(record, self.cluster), self.cluster))
+        return record
 
     def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
         """Connect to these nodes' agents, once in each operation, and return what each says about
@@ -171,9 +194,8 @@ class ClusterExecutor(Executor):
         """
         job, broker = node_requests[0].job, broker or LocalBroker(ChunkIndex(()))
         self.connect(job, nodes)
-        newest = max(facts.newest_epoch for facts in self._facts.values())
         common = wire.Begin(
-            epoch=Epochs(self.settings.state_dir / "epochs.json").next(job, newest),
+            epoch=self._next_epoch(job),
             operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
@@ -197,6 +219,15 @@ class ClusterExecutor(Executor):
             {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)}, begins, broker
         )
         return self._transport
+
+    def _next_epoch(self, job: str) -> int:
+        """Return the epoch of this operation, above all that its nodes know: that of our hold in a shared
+        store, or else one from this machine's own count.
+        """
+        newest = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
+        if held := self.store.cluster.epoch(job):
+            return held if held > newest else self.store.cluster.confirm(job, newest)
+        return Epochs(self.settings.state_dir / "epochs.json").next(job, newest)
 
     def _all_speak(self, protocol: int) -> bool:
         return all(facts.protocol >= protocol for facts in self._facts.values())
@@ -229,8 +260,9 @@ class ClusterExecutor(Executor):
         """Kill trees of one incarnation of a job; `nodes` maps each tree's number to its node. Return an
         error message for each node on which that failed.
         """
+        which = incarnation or None, self.store.cluster.epoch(job)  # a started tree may have a higher number
         answers = ask_all(
-            {t: partial(self._clients[n].end, job, t, timedelta(), incarnation) for t, n in nodes.items()}
+            {t: partial(self._clients[n].end, job, t, timedelta(), *which) for t, n in nodes.items()}
         )
         return {nodes[tree]: a.message for tree, a in answers.items() if isinstance(a, CwError)}
 
@@ -313,8 +345,12 @@ class ClusterExecutor(Executor):
             raise failures.take_error(done) from done.raised
         failures.raise_if_harmed(done, snapshot)
 
-    def mark_stopped(self, job: str) -> None:
-        self.store.cluster.mark_stop_requested(self.job(job))
+    def mark_stopped(self, job: str) -> list[str]:
+        jobs = self.store.cluster
+        with suppress(HoldLostError):  # the snapshot is durable all the same
+            if jobs.mark_stop_requested(self.job(job)).stop_asked or not jobs.shared:
+                return []
+        return [f"the cluster's store has not recorded the job's end; `cw-snapshot stop {job}` does, later"]
 
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         silent = {
@@ -338,22 +374,26 @@ class ClusterExecutor(Executor):
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
         job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
-        where = incarnations.may_run_on(self.store.cluster, commit, known, cluster.nodes)
+        jobs = self.store.cluster
+        if outage := jobs.outage(job):
+            raise outage
+        where = incarnations.may_run_on(jobs, commit, known, cluster.nodes)
         if term := incarnations.lease_term(request, commit, known):
             leases.check_term(cluster, term)
         if request.replaces:
             if known and known.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
             cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
-        # We have just ended the incarnation that this replaces. No other node's agent may keep the job down.
-        check = partial(refuse_if_running, job, patient=not request.replaces)
+        # No other node's agent may keep the job down if we have just ended the incarnation that this
+        # replaces, or if the record is the cluster's own.
+        check = partial(refuse_if_running, job, patient=not (request.replaces or jobs.shared))
         if self.op is None:
             check(where, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
             return
         name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
         try:
-            check(needed, cluster.only(needed))
+            check(needed, cluster.only(needed), epoch=jobs.epoch(job))
             with ThreadPoolExecutor(1) as aside:
                 # All other nodes may be dead, and that takes time to find out.
                 awake = aside.submit(check, needed, cluster, request.assume_dead, name)
@@ -362,6 +402,7 @@ class ClusterExecutor(Executor):
                     # Another machine may have started at the same time. By now both restores are known to
                     # their nodes, so at least one finds the other.
                     check([], awake.result(), operation=name)
+                    jobs.confirm(job)
                     if term:
                         leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
                     else:
@@ -372,9 +413,7 @@ class ClusterExecutor(Executor):
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, placed, term)
-                recorded = incarnations.provisional_record(
-                    self.store.cluster, record, known, due=bool(request.replaces)
-                )
+                recorded = incarnations.provisional_record(jobs, record, known, due=bool(request.replaces))
                 with recorded, ExitStack() as leased:
                     yield placed
         except InterruptedBySignalError as error:

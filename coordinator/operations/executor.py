@@ -111,7 +111,7 @@ class Executor(ABC):
         self.op, self.begun, self._progress = None, time.monotonic(), progress
         with ExitStack() as self._held:
             if details is not None:
-                self._held.enter_context(self._lock(job))
+                self._held.enter_context(self._lock(job, kind))
             self._held.enter_context(interruptible())
             if details is not None:
                 known = {"repository": repository_name(self.settings), "settings": self.settings.to_json()}
@@ -160,8 +160,8 @@ class Executor(ABC):
             self.op.phase(name)
 
     @abstractmethod
-    def _lock(self, job: str) -> AbstractContextManager[None]:
-        """Lock the job for one operation.
+    def _lock(self, job: str, kind: str) -> AbstractContextManager[None]:
+        """Lock the job for one operation of a kind, such as `take`.
 
         :raises BusyError: another operation holds the job.
         """
@@ -287,9 +287,11 @@ class Executor(ABC):
         :param snapshot: the id of the snapshot if it was committed; otherwise empty.
         """
 
-    def mark_stopped(self, job: str) -> None:
-        """Record, after `take --stop`, that no recovery may bring the job back."""
-        return
+    def mark_stopped(self, job: str) -> list[str]:
+        """Record, after `take --stop`, that no recovery may bring the job back. Return a note if that
+        failed.
+        """
+        return []
 
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
         """Kill the trees that did not confirm their end after `take --stop`. Return a note for each that may

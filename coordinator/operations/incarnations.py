@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator import caller_context
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError, HoldLostError
 from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement
@@ -31,13 +32,14 @@ def may_run_on(
     jobs: ClusterJobStore, commit: Commit, known: ClusterJob | None, cluster: Collection[str]
 ) -> list[str]:
     """Return the nodes on which an earlier incarnation of the job may still run, which a restore must check
-    first. They come from this machine's record of the job, and from the snapshot if that record is missing or
-    may be out of date.
+    first. They come from the job's record, and from the snapshot if that record is missing or may be out of
+    date.
     """
     nodes = list(known.may_run_on) if known else []
     if (migration := jobs.open_migration(commit.job)) and not migration.verdict:
         nodes += migration.nodes
-    if known is None or (known.incarnation <= commit.incarnation and not _has_migrated(known, commit)):
+    is_stored = known and jobs.shared and known.incarnation >= commit.incarnation
+    if not known or not (is_stored or known.incarnation > commit.incarnation or _has_migrated(known, commit)):
         taken = (summary_of(commit).get("cluster_job") or {}).get("nodes", [])
         # A requeued job has another allocation, and maybe another cluster file.
         nodes += [node for node in taken if node in cluster]
@@ -91,7 +93,7 @@ def provisional_record(
         yield
     except RestoreInDoubtError as error:
         if due:  # should those nodes return with their trees, the others' end would look like the job's own
-            with suppress(OSError):
+            with suppress(OSError, ClusterStoreUnreachableError, HoldLostError):
                 jobs.update(record, leaving=error.nodes)
         raise
     except BaseException:

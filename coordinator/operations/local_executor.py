@@ -125,7 +125,7 @@ class LocalExecutor(Executor):
         super().__init__(store, settings)
         self.nodes = [platform.node() or "node"]
 
-    def _lock(self, job: str) -> AbstractContextManager[None]:
+    def _lock(self, job: str, kind: str) -> AbstractContextManager[None]:
         refuse_low_limits()  # as a worker does
         return job_lock(self.store.lock_path(job), job)
 

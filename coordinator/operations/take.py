@@ -212,7 +212,7 @@ def _take(
         if found := restore_obstacles(report.findings):
             raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
         if not request.restart:
-            executor.mark_stopped(request.job)
+            report.notes += executor.mark_stopped(request.job)
         left = executor.kill_unconfirmed(request.job, done)
         report.notes += left
         report.stopped_job = not left

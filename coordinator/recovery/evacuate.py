@@ -59,6 +59,7 @@ def evacuate(
     :raises CwError: with the exit codes of :func:`migrate`.
     """
     jobs, notes = site.store.cluster, list[str]()
+    jobs.require_store(request.job)
     job = current_record(jobs, site.job(request.job), site.cluster)
     request.check(job)
     found = survey_nodes(job.id, site.cluster, site.cluster.nodes)

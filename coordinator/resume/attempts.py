@@ -30,8 +30,9 @@ _TRIES = 2
 """How often a snapshot is tried when criu fails, since memory may have been short only for a moment."""
 _RUNS = {"job-runs", "job-out-of-sight", "part-of-job", "original-runs", "cluster-job-runs"}
 RETRY_LATER = {*_RUNS, "nodes-may-run-job", "job-is-restored", "busy", "limit"}
-"""The error codes of a restore that mean that the job may still be running, or that an agent has reached a
-limit. Any other snapshot would fail the same way.
+RETRY_LATER |= {"hold-lost", "old-epoch", "cluster-store-unreachable"}
+"""The error codes of a restore that mean that the job may still be running, that an agent has reached a
+limit, or that the cluster's store is away. Any other snapshot would fail the same way.
 """
 _NEWER_OR_ELSEWHERE = {"unsupported-format", "foreign-object", "index-damaged", "object-unreadable"}
 _KEYS_AND_STATE = {

@@ -53,7 +53,7 @@ class StandbyClient:
         self.job = check_name(
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
-        self.records, self.standbys = JobRecords(settings.state_dir), StandbyRegistry(settings.state_dir)
+        self.records, self.standbys = JobRecords.of(settings), StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
         """The folder of job records that holds the record of this standby's tree: that of single-node jobs

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, tree_stores
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
@@ -57,7 +56,7 @@ def named_target(text: str) -> TargetContainer:
     return target_of(container, Placeholder(pid, procfs.read_stat(pid).starttime))
 
 
-def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str, int]:
+def job_in(container: Container, name: str | None, settings: Settings) -> tuple[str, int]:
     """Return the job id and the pid of the job's root process, for a take of a container. The pid is 0 if the
     state directory already has a record of the job.
 
@@ -65,8 +64,8 @@ def job_in(container: Container, name: str | None, state_dir: Path) -> tuple[str
     :raises UsageError: the container holds a job of another id, or part of one that another node leads.
     :raises NoJobInContainerError, ExecSessionsError: it is not clear which process is the job.
     """
-    records = JobRecords(state_dir)
-    for store in (records, *tree_stores(state_dir).values()):
+    records = JobRecords.of(settings)
+    for store in (records, *tree_stores(settings.state_dir).values()):
         for view in store.all_running():
             if view.state is JobState.RUNNING and _holds(container, view.record):
                 job = view.record.id

@@ -82,7 +82,7 @@ class HealthChecker:
 
     def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
         self._settings, self._read_at = settings, read_at
-        self._jobs = ClusterJobStore(settings.state_dir)
+        self._jobs = ClusterJobStore.of(settings)
         self._open = ExitStack()
         self._clients: dict[str, AgentClient] = {}
         self._states: dict[int, wire.JobFacts] = {}

@@ -58,7 +58,7 @@ def healable_jobs(settings: Settings, over: EndedJobs, watched: Collection[str] 
 
     :param watched: the ids of jobs to include even if they are down, unless a user stopped them.
     """
-    jobs = ClusterJobStore(settings.state_dir)
+    jobs = ClusterJobStore.of(settings)
     known = jobs.active()
     known += filter(None, read_records(set(watched) - {job.id for job in known}, jobs.find))
     movable = []
@@ -95,7 +95,7 @@ def _cluster_jobs(
     over: EndedJobs,
     seen_running: Callable[[ClusterJob], bool],
 ) -> Iterator[RunningJob]:
-    jobs = ClusterJobStore(settings.state_dir)
+    jobs = ClusterJobStore.of(settings)
     known = [job for job in jobs.active(log) if over.get(job.id) != job]
     if settings.cluster is None or not known:
         return

@@ -8,13 +8,15 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class DescribeRequest(_message.Message):
-    __slots__ = ("job",)
+    __slots__ = ("job", "epoch")
     JOB_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     job: str
-    def __init__(self, job: _Optional[str] = ...) -> None: ...
+    epoch: int
+    def __init__(self, job: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys", "cache")
+    __slots__ = ("protocol", "version", "node", "boot_id", "interfaces", "newest_epoch", "running_trees", "restores", "running_jobs", "standbys", "cache", "fence")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +28,7 @@ class NodeFacts(_message.Message):
     RUNNING_JOBS_FIELD_NUMBER: _ClassVar[int]
     STANDBYS_FIELD_NUMBER: _ClassVar[int]
     CACHE_FIELD_NUMBER: _ClassVar[int]
+    FENCE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     version: str
     node: str
@@ -37,7 +40,8 @@ class NodeFacts(_message.Message):
     running_jobs: _containers.RepeatedScalarFieldContainer[str]
     standbys: _containers.RepeatedScalarFieldContainer[str]
     cache: bool
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ..., cache: bool = ...) -> None: ...
+    fence: int
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., node: _Optional[str] = ..., boot_id: _Optional[str] = ..., interfaces: _Optional[_Iterable[_Union[Interface, _Mapping]]] = ..., newest_epoch: _Optional[int] = ..., running_trees: _Optional[_Iterable[int]] = ..., restores: _Optional[_Iterable[str]] = ..., running_jobs: _Optional[_Iterable[str]] = ..., standbys: _Optional[_Iterable[str]] = ..., cache: bool = ..., fence: _Optional[int] = ...) -> None: ...
 
 class Interface(_message.Message):
     __slots__ = ("name", "addresses")
@@ -48,7 +52,7 @@ class Interface(_message.Message):
     def __init__(self, name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StartRequest(_message.Message):
-    __slots__ = ("job", "command", "environment", "folder", "user", "labels", "allow_io_uring", "incarnation", "nproc_per_node", "node_rank", "nnodes", "inherited")
+    __slots__ = ("job", "command", "environment", "folder", "user", "labels", "allow_io_uring", "incarnation", "nproc_per_node", "node_rank", "nnodes", "inherited", "epoch")
     class EnvironmentEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +79,7 @@ class StartRequest(_message.Message):
     NODE_RANK_FIELD_NUMBER: _ClassVar[int]
     NNODES_FIELD_NUMBER: _ClassVar[int]
     INHERITED_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     job: str
     command: _containers.RepeatedScalarFieldContainer[str]
     environment: _containers.ScalarMap[str, str]
@@ -87,7 +92,8 @@ class StartRequest(_message.Message):
     node_rank: int
     nnodes: int
     inherited: str
-    def __init__(self, job: _Optional[str] = ..., command: _Optional[_Iterable[str]] = ..., environment: _Optional[_Mapping[str, str]] = ..., folder: _Optional[str] = ..., user: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., allow_io_uring: bool = ..., incarnation: _Optional[int] = ..., nproc_per_node: _Optional[int] = ..., node_rank: _Optional[int] = ..., nnodes: _Optional[int] = ..., inherited: _Optional[str] = ...) -> None: ...
+    epoch: int
+    def __init__(self, job: _Optional[str] = ..., command: _Optional[_Iterable[str]] = ..., environment: _Optional[_Mapping[str, str]] = ..., folder: _Optional[str] = ..., user: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., allow_io_uring: bool = ..., incarnation: _Optional[int] = ..., nproc_per_node: _Optional[int] = ..., node_rank: _Optional[int] = ..., nnodes: _Optional[int] = ..., inherited: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class JobQuery(_message.Message):
     __slots__ = ("job", "tree")
@@ -154,16 +160,20 @@ class LinkFacts(_message.Message):
     def __init__(self, processes: _Optional[str] = ...) -> None: ...
 
 class EndRequest(_message.Message):
-    __slots__ = ("job", "grace_seconds", "tree", "incarnation")
+    __slots__ = ("job", "grace_seconds", "tree", "incarnation", "epoch", "exact")
     JOB_FIELD_NUMBER: _ClassVar[int]
     GRACE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     TREE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    EXACT_FIELD_NUMBER: _ClassVar[int]
     job: str
     grace_seconds: float
     tree: int
     incarnation: int
-    def __init__(self, job: _Optional[str] = ..., grace_seconds: _Optional[float] = ..., tree: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+    epoch: int
+    exact: bool
+    def __init__(self, job: _Optional[str] = ..., grace_seconds: _Optional[float] = ..., tree: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ..., exact: bool = ...) -> None: ...
 
 class SettleRequest(_message.Message):
     __slots__ = ("operation", "verdict")

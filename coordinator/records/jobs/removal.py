@@ -145,8 +145,9 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
                     with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
                         remove(settings.state_dir, job, None, before)
             yield
-    jobs = ClusterJobStore(settings.state_dir)
-    for job in jobs.names():
+    jobs = ClusterJobStore.of(settings)
+    period = min(settings.keep_ended_jobs_for or timedelta(), _SWEEP_EVERY) / 2
+    for job in jobs.names() if jobs.claim_sweep(period) else ():
         with suppress(CwError, OSError):
             if jobs.stopped_before(job, before):
                 with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
@@ -167,7 +168,7 @@ def expire_in_background(settings: Settings) -> None:
                 for _ in expire(settings, time.time() - age.total_seconds()):
                     time.sleep((time.thread_time() - began) * _SWEEP_PARTS)
                     began = time.thread_time()
-            except (OSError, ValueError) as error:
+            except (OSError, ValueError, CwError) as error:
                 warn_once(f"ended jobs could not be listed: {error}")
             time.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
 

@@ -7,8 +7,11 @@ id passes to another owner meanwhile.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.cluster_store.opening import open_store
+from cw_snapshot.coordinator.records.cluster_jobs.documents import JobDocuments
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.ids import is_shared
 from cw_snapshot.coordinator.records.jobs.local import (
@@ -20,6 +23,7 @@ from cw_snapshot.coordinator.records.jobs.local import (
     tree_stores,
 )
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -47,13 +51,21 @@ def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
 
 
 class _UserClusterJobStore(ClusterJobStore):
-    def __init__(self, state_dir: Path, owner: str) -> None:
-        super().__init__(state_dir)
+    def __init__(self, state_dir: Path, owner: str, settings: Settings | None) -> None:
+        super().__init__(state_dir, partial(open_store, settings) if settings else None)
         self._owner = owner
 
-    def find(self, job: str) -> ClusterJob | None:
-        found = super().find(job)
-        return found if found and owner_of(found) == self._owner else None
+    def _is_visible(self, record: ClusterJob) -> bool:
+        return owner_of(record) == self._owner
+
+    def _refuse_replacing(self, record: ClusterJob) -> None:
+        if blocks_id(record, self._owner):
+            raise JobIdTakenError(job=record.id)
+
+    def _documents_to_hold(self, job: str) -> JobDocuments:
+        if self.shared:  # a hold there writes to the job's entry
+            self.refuse_foreign(job)
+        return super()._documents_to_hold(job)
 
     def names(self) -> list[str]:
         return [job.id for job in read_records(super().names(), self.find, lambda _: None) if job]
@@ -62,23 +74,22 @@ class _UserClusterJobStore(ClusterJobStore):
         return super().active()  # a damaged record may be anybody's
 
     def refuse_foreign(self, job: str) -> None:
-        if (found := super().find(job)) and blocks_id(found, self._owner):
-            raise JobIdTakenError(job=job)
-
-    def save(self, record: ClusterJob) -> None:
-        self.refuse_foreign(record.id)
-        super().save(record)
+        if found := self._find_any(job):
+            self._refuse_replacing(found)
 
 
 class UserJobRecords(JobRecords):
-    """The job records of one uid. Other owners' jobs appear not to exist."""
+    """The job records of one uid. Other owners' jobs appear not to exist.
+
+    :param settings: name the cluster's store; None for the state directory alone.
+    """
 
     cluster: _UserClusterJobStore
 
-    def __init__(self, state_dir: Path, uid: int) -> None:
+    def __init__(self, state_dir: Path, uid: int, settings: Settings | None = None) -> None:
         super().__init__(state_dir)
         self._owner = of_uid(uid)
-        self.cluster = _UserClusterJobStore(state_dir, self._owner)
+        self.cluster = _UserClusterJobStore(state_dir, self._owner, settings)
 
     def find(self, job: str) -> JobView:
         view = super().find(job)

@@ -48,12 +48,12 @@ class Agent:
         self.describe(job, timedelta())
         return wire.JobFacts(state=wire.JobFacts.RUNNING)
 
-    def describe(self, job: str, limit: timedelta) -> wire.NodeFacts:
+    def describe(self, job: str, limit: timedelta = timedelta(), epoch: int = 0) -> wire.NodeFacts:
         if self.facts is None:
             raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
         return self.facts
 
-    def end(self, job: str, tree: int, grace: timedelta) -> wire.JobFacts:
+    def end(self, job: str, tree: int, grace: timedelta, epoch: int = 0) -> wire.JobFacts:
         if self.facts is None:
             raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
         self.ended.append(tree)

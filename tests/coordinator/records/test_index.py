@@ -182,8 +182,9 @@ def test_what_an_older_release_starts_later(tmp_path: Path) -> None:
     as_a_release(store, "again", runs=False)
     on_nodes_as_a_release(tmp_path, on_nodes("again", stopped=True))
     assert (running(store), jobs.active()) == ([], [])
-    os.utime(tmp_path / "cluster-jobs", ns=(stamp := jobs.index.stamp - 10**8, stamp))  # time passes
-    jobs.index.mark_complete(stamp)
+    index = entries.JobIndex(tmp_path, "cluster-jobs")
+    os.utime(tmp_path / "cluster-jobs", ns=(stamp := index.stamp - 10**8, stamp))  # time passes
+    index.mark_complete(stamp)
 
     Path(store.find("again").record.status).unlink()
     StandbyRegistry(tmp_path).bind(os.getpid(), "again")

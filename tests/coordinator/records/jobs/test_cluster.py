@@ -14,7 +14,7 @@ def test_a_move_keeps_a_stop_that_began_meanwhile(tmp_path):
     )
     jobs.update(job, stop_asked=True)
     jobs.record_outcome(move, "went")
-    assert jobs.find("job") == replace(job, nodes=["b"], stop_asked=True)
+    assert jobs.find("job") == replace(job, nodes=["b"], first_nodes=["a"], stop_asked=True)
 
 
 def test_a_look_at_the_lock_refuses_nobody(tmp_path, monkeypatch):
@@ -45,4 +45,4 @@ def test_a_move_keeps_the_findings_where_older_versions_ignore_them(tmp_path):
     move = jobs.open_migration("job")
     assert "start_findings" not in move.after
     jobs.record_outcome(move, "went")
-    assert jobs.find("job") == replace(job, nodes=["b"])
+    assert jobs.find("job") == replace(job, nodes=["b"], first_nodes=["a"])

@@ -1,0 +1,92 @@
+"""Using the nodes' epochs to keep out a command that has lost its hold, and to check a record's local copy.
+
+A node keeps for each job a fence: the highest epoch with which a command has started, restored, migrated or
+ended the job, or has asked about it before doing so. It refuses lower ones. Takes don't raise it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_all
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class RecordUnconfirmedError(CwError):
+    """The cluster's store is away, and the nodes don't confirm this machine's last record of job {job}.
+
+    Fix: bring the store back, or use the machine that has last started, restored or migrated the job.
+    """
+
+    code = "record-unconfirmed"
+    exit_code = ExitCode.UNREACHABLE
+
+
+def _describe(
+    job: str, cluster: Cluster, nodes: Iterable[str], epoch: int, limit: timedelta
+) -> dict[str, wire.NodeFacts]:
+    with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
+        calls = {node: partial(client.describe, job, limit, epoch) for node, client in clients.items()}
+        return {node: facts for node, facts in ask_all(calls).items() if not isinstance(facts, CwError)}
+
+
+def fence_nodes(
+    jobs: ClusterJobStore, job: str, cluster: Cluster, nodes: Iterable[str], limit: timedelta = CALL_TIMEOUT
+) -> int:
+    """Make those of the nodes that answer refuse the job's earlier holders. Return the epoch with which the
+    caller, who holds the job, may end its trees there; 0 without a shared store.
+
+    :raises HoldLostError: the caller is an earlier holder itself.
+    """
+    if not (epoch := jobs.epoch(job)):
+        return 0
+    answers = _describe(job, cluster, nodes, epoch, limit)
+    return jobs.confirm(job, max((facts.fence for facts in answers.values()), default=0))
+
+
+def doubt_about_copy(
+    jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
+) -> RecordUnconfirmedError | None:
+    """If a record is a local copy, since the store is away, return the error of nodes that contradict it.
+
+    :param trees: what its nodes say of its trees.
+    """
+    if (outage := jobs.outage(job.id)) is None:
+        return None
+    told = {tree: facts for tree, facts in trees.items() if not isinstance(facts, CwError)}
+    others = {job.nodes[t] for t, facts in told.items() if facts.incarnation != job.incarnation}
+    epoch, answering = jobs.recorded_epoch(job.id), [job.nodes[tree] for tree in told]
+    others |= {
+        n for n, f in _describe(job.id, cluster, answering, 0, CALL_TIMEOUT).items() if f.fence > epoch
+    }
+    if not others:
+        return None
+    why = f"{', '.join(sorted(others))}: another command has had the job since"
+    return RecordUnconfirmedError(job=job.id, evidence=[outage.message, why])
+
+
+def trees_of_copy(
+    jobs: ClusterJobStore, job: ClusterJob, trees: dict[int, wire.JobFacts | CwError], cluster: Cluster
+) -> dict[int, wire.JobFacts | CwError]:
+    """Return the states of a job's trees, with an error for each that a local copy can't account for.
+
+    A tree that was killed may have been migrated or restored elsewhere, which only the store knows.
+    """
+    if (outage := jobs.outage(job.id)) is None:
+        return trees
+    if doubt := doubt_about_copy(jobs, job, trees, cluster):
+        return dict.fromkeys(trees, doubt)
+
+    def is_plain(facts: wire.JobFacts | CwError) -> bool:
+        if isinstance(facts, CwError) or facts.state == wire.JobFacts.RUNNING:
+            return True
+        return job.stop_asked or (facts.state == wire.JobFacts.ENDED and not facts.exit_code + facts.signal)
+
+    if not (gone := [tree for tree, facts in trees.items() if not is_plain(facts)]):
+        return trees
+    why = f"it no longer runs on {', '.join(dict.fromkeys(job.nodes[tree] for tree in gone))}"
+    return trees | dict.fromkeys(gone, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why]))
