@@ -30,6 +30,8 @@ _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):(\d{1,5})")
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
 _PREFIX = re.compile(r"(/[A-Za-z0-9_.-]+)+")
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_SERVER_KEYS = ("server", "authority", "token_file")
+_SERVER = re.compile(r"https://(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9_.-]+))(?::([0-9]{1,5}))?/?")
 _SHOWN_CHARACTERS = 80
 
 
@@ -64,10 +66,22 @@ class EtcdConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class KubernetesServer:
+    """A Kubernetes API server, and the files with which to call it from outside a pod."""
+
+    host: str
+    port: int
+    authority: Path
+    token_file: Path
+
+
+@dataclass(frozen=True, slots=True)
 class KubernetesConfig:
     """The Kubernetes namespace whose ConfigMaps and Leases are the cluster's store."""
 
     namespace: str
+    server: KubernetesServer | None = None
+    """None for the server and the service account of the pod that we run in."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +283,7 @@ class ClusterFileParser:
             return None
 
     def _store(self, value: object, own: tuple[Path, Path, Path]) -> EtcdConfig | KubernetesConfig | None:
-        kinds = {"etcd": ("endpoints", "prefix", *_TLS_KEYS), "kubernetes": ("namespace",)}
+        kinds = {"etcd": ("endpoints", "prefix", *_TLS_KEYS), "kubernetes": ("namespace", *_SERVER_KEYS)}
         if not isinstance(value, dict) or len(value) != 1:
             self.errors.append('store: must be either {"etcd": {…}} or {"kubernetes": {…}}')
             return None
@@ -319,7 +333,22 @@ class ClusterFileParser:
         if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
             what = "is missing" if namespace is None else f"{_shown(namespace)} is not a namespace's name"
             self.errors.append(f"store.kubernetes.namespace: {what}")
-        return KubernetesConfig(str(namespace))
+        given = [key for key in _SERVER_KEYS if key in fields]
+        if 0 < len(given) < len(_SERVER_KEYS):
+            self.errors.append(
+                "store.kubernetes: give `server`, `authority` and `token_file`; in a pod, none"
+            )
+        server = self._kubernetes_server(fields) if len(given) == len(_SERVER_KEYS) else None
+        return KubernetesConfig(str(namespace), server)
+
+    def _kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
+        above, url = "store.kubernetes.", fields["server"]
+        authority, token = (self._path(above + key, fields[key], self.errors) for key in _SERVER_KEYS[1:])
+        match = _SERVER.fullmatch(url.strip()) if isinstance(url, str) else None
+        if not match or not 0 < (port := int(match[3] or 443)) < 1 << 16:
+            self.errors.append(f"{above}server: {_shown(url)} is not https://HOST:PORT")
+            return None
+        return KubernetesServer(match[1] or match[2], port, authority, token) if authority and token else None
 
     def _unknown_key(self, above: str, key: str, known: Collection[str]) -> str:
         return f"{above}{_word(key)}: there is no such key{self._suggestion(key, known)}"

@@ -66,4 +66,8 @@ def _mentions_store(path: Path) -> bool:
 
 @cache
 def _shared_store(config: EtcdConfig | KubernetesConfig) -> ClusterStore:
+    if isinstance(config, KubernetesConfig):
+        from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
+
+        return KubernetesStore.of(config)
     raise ClusterStoreUnreachableError(store=config, why="this version has no client for it")

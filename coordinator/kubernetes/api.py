@@ -1,4 +1,4 @@
-"""A read-only client of the API server, with the pod's service account.
+"""A client of the API server that logs in with a token, by default that of the pod's service account.
 
 Source: "Accessing the Kubernetes API from a Pod" and "Kubernetes API Concepts" in Kubernetes' documentation.
 """
@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import socket
 import ssl
 import threading
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cache
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
@@ -24,10 +28,12 @@ from cw_snapshot.errors import CwError, ExitCode
 
 T = TypeVar("T")
 
-ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _CALL = timedelta(seconds=10)
-_LARGEST = 64 << 20
+_LARGEST = 256 << 20
 """The size limit of a response, in bytes."""
+_IDLE = timedelta(seconds=30)
+"""How long an unused connection is kept. Load balancers forget idle ones without a word to either end."""
 
 
 class NotInPodError(CwError):
@@ -52,35 +58,58 @@ class KubernetesApiError(CwError):
 
 @dataclass(frozen=True, slots=True)
 class KubernetesApi:
-    """A client for one API server. It never uses a proxy and does not follow redirects."""
+    """A thread-safe client for one API server. It reuses connections, never uses a proxy and does not follow
+    redirects.
+    """
 
     host: str
     port: int
-    account: Path = ACCOUNT
-    """The service account's folder, with `ca.crt` and `token`. The kubelet rotates the token, so each call
-    reads it.
-    """
+    authority: Path = _ACCOUNT / "ca.crt"
+    token_file: Path = _ACCOUNT / "token"
+    """The kubelet rotates the token, so each call reads it."""
     limit: timedelta = _CALL
-    """The timeout for connecting, and again for the whole response."""
+    """The timeout for connecting and the whole response."""
+    _idle: deque[tuple[float, HTTPSConnection]] = field(
+        default_factory=deque, init=False, repr=False, compare=False
+    )
+    """The open connections that no call uses, each with the monotonic time of its last use."""
 
-    @classmethod
-    def in_cluster(cls) -> KubernetesApi:
+    @staticmethod
+    def in_cluster() -> KubernetesApi:
         """Return the client for the cluster that this pod runs in.
 
         :raises NotInPodError: we run outside Kubernetes.
         """
         try:
-            return cls(os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"]))
+            host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
         except (KeyError, ValueError) as error:
             raise NotInPodError from error
+        return _client_of_process(os.getpid(), host, port)
 
-    def get(self, path: str, parse: Callable[[Any], T], **query: str) -> T | None:
-        """Read an object or a list from the server's cache, which spares etcd; None if it does not exist.
+    def get(self, path: str, parse: Callable[[Any], T], *, cached: bool = True, **query: str) -> T | None:
+        """Read an object or a list; None if it does not exist.
 
+        :param cached: whether the server's cache may answer. That spares etcd, but may be out of date.
         :raises KubernetesApiError: there is no answer that `parse` understands.
         """
-        with self._request(path, {**query, "resourceVersion": "0"}, self.limit) as answer:
-            return None if answer.status == HTTPStatus.NOT_FOUND else parse(json.loads(answer.read(_LARGEST)))
+        query |= {"resourceVersion": "0"} if cached else {}
+        with self._request("GET", path, query, self.limit) as answer:
+            content = _expected(answer).read(_LARGEST)
+            return None if answer.status == HTTPStatus.NOT_FOUND else parse(json.loads(content))
+
+    def call(
+        self, method: str, path: str, body: object, limit: timedelta, /, **query: str
+    ) -> tuple[int, dict[str, Any]]:
+        """Send one request, and return the status and the object of its answer, whatever the status. A PATCH
+        is a JSON merge patch.
+
+        :raises KubernetesApiError: there is no complete answer; the server may have done it all the same.
+        """
+        with self._request(method, path, query, limit, body) as answer:
+            content = answer.read(_LARGEST)
+            if answer.status >= HTTPStatus.MULTIPLE_CHOICES and not content.startswith(b"{"):
+                return answer.status, {"message": answer.reason}
+            return answer.status, {**json.loads(content)}
 
     def wait_for_change(self, path: str, version: str, longest: timedelta, **query: str) -> None:
         """Return when a list may differ from its resource version `version`, or after `longest`.
@@ -89,33 +118,74 @@ class KubernetesApi:
         """
         seconds = f"{longest.total_seconds():.0f}"
         query |= {"watch": "true", "resourceVersion": version, "timeoutSeconds": seconds}
-        with self._request(path, query, longest + self.limit) as answer:
-            answer.read(1)
+        with self._request("GET", path, query, longest + self.limit) as answer:
+            _expected(answer).read(1)
 
     @contextmanager
-    def _request(self, path: str, query: Mapping[str, str], limit: timedelta) -> Iterator[HTTPResponse]:
+    def _request(
+        self, method: str, path: str, query: Mapping[str, str], limit: timedelta, body: object = None
+    ) -> Iterator[HTTPResponse]:
+        end, reusable = time.monotonic() + limit.total_seconds(), False
         try:
-            # Python 3.13's default context refuses the authorities of older clusters (VERIFY_X509_STRICT).
-            trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            trust.load_verify_locations(cadata=(self.account / "ca.crt").read_text())
-            headers = {"Authorization": f"Bearer {''.join((self.account / 'token').read_text().split())}"}
-            server = HTTPSConnection(self.host, self.port, timeout=self.limit.total_seconds(), context=trust)
-            with closing(server):
-                server.request("GET", f"{quote(path)}?{urlencode(query)}", headers=headers)
-                with _deadline(server.sock, limit), server.getresponse() as answer:
-                    if answer.status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
-                        raise HTTPException(f"{answer.status} {answer.reason}")
-                    yield answer
+            token = "".join(self.token_file.read_text("utf-8-sig").split())
+            kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+            headers = {"Authorization": f"Bearer {token}", "Content-Type": kind, "User-Agent": "cw-snapshot"}
+            content = None if body is None else json.dumps(body).encode()
+            server = self._connection(min(limit, self.limit))
+            try:
+                with _deadline(server.sock, end):
+                    server.request(method, f"{quote(path)}?{urlencode(query)}", content, headers)
+                    with server.getresponse() as answer:
+                        yield answer
+                        complete = answer.isclosed() and not answer.will_close
+                reusable = complete
+            finally:
+                if reusable:
+                    self._idle.append((time.monotonic(), server))
+                else:
+                    server.close()
         except (OSError, HTTPException) as error:
             raise KubernetesApiError(host=self.host, path=path, why=error) from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             why = f"unexpected answer ({type(error).__name__}: {error})"
             raise KubernetesApiError(host=self.host, path=path, why=why) from error
 
+    def _connection(self, limit: timedelta) -> HTTPSConnection:
+        with suppress(IndexError):
+            while True:
+                used, server = self._idle.pop()
+                closed = select.poll()
+                closed.register(server.sock, select.POLLIN)
+                if time.monotonic() - used < _IDLE.total_seconds() and not closed.poll(0):
+                    return server
+                server.close()
+        # Python 3.13's default context refuses the authorities of older clusters (VERIFY_X509_STRICT).
+        trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        trust.load_verify_locations(cadata=self.authority.read_text("utf-8-sig"))
+        server = HTTPSConnection(self.host, self.port, timeout=limit.total_seconds(), context=trust)
+        try:
+            server.connect()
+        except BaseException:
+            server.close()
+            raise
+        return server
+
+
+@cache
+def _client_of_process(_pid: int, host: str, port: int) -> KubernetesApi:
+    """Return one client for each process, since a fork must not share its parent's connections."""
+    return KubernetesApi(host, port)
+
+
+def _expected(answer: HTTPResponse) -> HTTPResponse:
+    if answer.status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
+        raise HTTPException(f"{answer.status} {answer.reason}")
+    return answer
+
 
 @contextmanager
-def _deadline(connection: socket.socket, limit: timedelta) -> Iterator[None]:
-    """Shut a connection down after `limit`. A socket's own timeout would restart with every byte."""
+def _deadline(connection: socket.socket, end: float) -> Iterator[None]:
+    """Shut a connection down at a monotonic time. A socket's own timeout would restart with every byte."""
     late = threading.Event()
 
     def cut() -> None:
@@ -124,7 +194,7 @@ def _deadline(connection: socket.socket, limit: timedelta) -> Iterator[None]:
             plain.shutdown(socket.SHUT_RDWR)
 
     connection.settimeout(None)
-    timer = threading.Timer(limit.total_seconds(), cut)
+    timer = threading.Timer(end - time.monotonic(), cut)
     with socket.socket(fileno=os.dup(connection.fileno())) as plain:
         timer.daemon = True
         timer.start()
@@ -134,4 +204,4 @@ def _deadline(connection: socket.socket, limit: timedelta) -> Iterator[None]:
             timer.cancel()
             timer.join()
             if late.is_set():
-                raise TimeoutError(f"no complete answer in {limit.total_seconds():g} s")
+                raise TimeoutError("no complete answer in time")

@@ -20,7 +20,10 @@ from cw_snapshot.coordinator.cluster_file import (
     ClusterFileError,
     EtcdConfig,
     KubernetesConfig,
+    KubernetesServer,
 )
+
+OUTSIDE = {"namespace": "cw", "authority": "k.pem", "token_file": "/token"}
 
 PATH = Path("/etc/c/cluster.json")
 USUAL = {
@@ -75,6 +78,12 @@ def test_stores() -> None:
     )
     in_pods = parsed(schema=STORE_SCHEMA, store={"kubernetes": {"namespace": "cw"}})
     assert in_pods.store == KubernetesConfig("cw")
+    for url, at in {
+        "https://[::1]:6443/": ("::1", 6443),
+        "https://api.example ": ("api.example", 443),
+    }.items():
+        outside = parsed(schema=STORE_SCHEMA, store={"kubernetes": OUTSIDE | {"server": url}})
+        assert outside.store.server == KubernetesServer(*at, Path("/etc/c/k.pem"), Path("/token"))
 
 
 @pytest.mark.parametrize(
@@ -90,6 +99,10 @@ def test_stores() -> None:
         ({"store": {"etcd": {"endpoints": ["http://a:1"]}}}, "with TLS"),
         ({"store": {"etcd": {"endpoints": "a:1"}}}, "must list"),
         ({"store": {"kubernetes": {"namespace": "a/b"}}}, "not a namespace"),
+        ({"store": {"kubernetes": OUTSIDE}}, "give `server`"),
+        ({"store": {"kubernetes": OUTSIDE | {"server": "http://a:1"}}}, "is not https://"),
+        ({"store": {"kubernetes": OUTSIDE | {"server": "https://a:65536"}}}, "is not https://"),
+        ({"store": {"kubernetes": OUTSIDE | {"server": "https://a", "token_file": 1}}}, "is not a path"),
     ],
 )
 def test_no_slip_leads_to_another_store(keys: dict[str, Any], error: str) -> None:

@@ -6,8 +6,15 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.kubernetes import images
+from tests.kubernetes.api_server import ApiServer, api_server
 from tests.kubernetes.cluster import NODES, Kubernetes, running
 from tests.kubernetes.deployment import Tenant, deploy
+
+
+@pytest.fixture(scope="package")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
+    with api_server(tmp_path_factory.mktemp("api-server")) as started:
+        yield started
 
 
 @pytest.fixture(scope="package")

@@ -41,12 +41,12 @@ def api(answers: dict[str, Any], tmp_path: Path) -> Iterator[KubernetesApi]:
 
     account = tmp_path / "account"
     certificates.write_certificates("test", {"api": "127.0.0.1"}, account)
-    (account / "ca.pem").rename(account / "ca.crt")
     (account / "token").write_text("good\n")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(account / "api.pem", account / "api.key")
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        yield KubernetesApi("127.0.0.1", server.server_port, account, timedelta(minutes=2))
+        files = account / "ca.pem", account / "token"
+        yield KubernetesApi("127.0.0.1", server.server_port, *files, timedelta(minutes=2))
         server.shutdown()

@@ -19,14 +19,14 @@ from cw_snapshot.lab import certificates
 def test_each_call_reads_the_token(api: KubernetesApi, answers: dict[str, Any]) -> None:
     answers["/a"] = {"b": 1}
     assert (api.get("/a", dict), api.get("/missing", dict)) == ({"b": 1}, None)
-    (api.account / "token").write_text("rotated")
+    api.token_file.write_text("rotated")
     with pytest.raises(KubernetesApiError, match="401 Unauthorized"):
         api.get("/a", dict)
 
 
 def test_a_server_of_another_authority_is_refused(api: KubernetesApi, tmp_path: Path) -> None:
     certificates.write_certificates("other", {}, tmp_path / "other")
-    (tmp_path / "other/ca.pem").replace(api.account / "ca.crt")
+    (tmp_path / "other/ca.pem").replace(api.authority)
     with pytest.raises(KubernetesApiError, match="CERTIFICATE_VERIFY_FAILED"):
         api.get("/a", dict)
 
