@@ -108,7 +108,11 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
                 lower[place] = opened(place)
         kept = {path: opened(path) for path in shared}
         for number, (place, source) in enumerate(lower.items()):
-            covers[place] = _protect(place, source, f"{upper}/{number}")
+            try:
+                covers[place] = _protect(place, source, f"{upper}/{number}")
+            except (NotIsolatedError, FileNotFoundError):
+                if os.path.lexists(place):  # else it was removed meanwhile, as when a container ends
+                    raise
         for path, source in kept.items():
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
