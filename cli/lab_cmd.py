@@ -64,11 +64,12 @@ def lab_command() -> None:
     show_default=True,
     help="NICs of each node: eth0, eth1, …",
 )
-def up_command(context: CommandContext, name: str, nodes: int, nics: int) -> None:
+@click.option("--etcd", is_flag=True, help="Keep the cluster's state in a real etcd: etcd1, etcd2, etcd3.")
+def up_command(context: CommandContext, name: str, nodes: int, nics: int, etcd: bool) -> None:
     """Create a lab. Does nothing if it is already up with the same shape."""
     require_root()
     with callers_core_limit():  # agents pass it on to jobs
-        lab, made = labs.up(name, nodes, nics)
+        lab, made = labs.up(name, nodes, nics, etcd=etcd)
     document = {**_describe(lab), "made": made}
 
     def text() -> None:
@@ -152,8 +153,17 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
 @click.option("--unconfirmed", is_flag=True, help="The scheduler does not learn that the node is off.")
 @click.argument("node")
 def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: str) -> None:
-    """Simulate a power loss: cut a node's links, kill its processes, and erase its cache."""
-    _change(context, name, node, lambda lab: lab.kill(node, confirmed=not unconfirmed))
+    """Simulate a power loss: cut a node's links, kill its processes, and erase its cache.
+
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. Its data stays.
+    """
+    _change(
+        context,
+        name,
+        node,
+        lambda lab: lab.kill(node, confirmed=not unconfirmed),
+        lambda lab, members: lab.etcd.kill(*members),
+    )
 
 
 @command("revive", ExitCode.NOT_FOUND)
@@ -161,8 +171,11 @@ def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: st
 @_lab_option
 @click.argument("node")
 def revive_command(context: CommandContext, name: str, node: str) -> None:
-    """Put a killed, isolated or drained node back into service."""
-    _change(context, name, node, lambda lab: lab.revive(node))
+    """Put a killed, isolated or drained node back into service.
+
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three.
+    """
+    _change(context, name, node, lambda lab: lab.revive(node), lambda lab, members: lab.revive_etcd(*members))
 
 
 @command("drain", ExitCode.NOT_FOUND)
@@ -180,8 +193,12 @@ def drain_command(context: CommandContext, name: str, reason: str, node: str) ->
 @_lab_option
 @click.argument("node")
 def isolate_command(context: CommandContext, name: str, node: str) -> None:
-    """Silence all links of a node, its agent's too. Its processes keep running."""
-    _change(context, name, node, lambda lab: lab.isolate(node))
+    """Silence all links of a node, its agent's too. Its processes keep running.
+
+    NODE may also be a member of the lab's etcd, such as etcd2, or etcd for all three. It is silenced with
+    SIGSTOP.
+    """
+    _change(context, name, node, lambda lab: lab.isolate(node), lambda lab, members: lab.etcd.pause(*members))
 
 
 @command("rejoin", ExitCode.REFUSED, ExitCode.NOT_FOUND)
@@ -189,16 +206,33 @@ def isolate_command(context: CommandContext, name: str, node: str) -> None:
 @_lab_option
 @click.argument("node")
 def rejoin_command(context: CommandContext, name: str, node: str) -> None:
-    """Reconnect an isolated node."""
-    _change(context, name, node, lambda lab: lab.rejoin(node))
+    """Reconnect an isolated node, or member of the lab's etcd."""
+
+    def rejoin_members(lab: Lab, members: list[str]) -> None:
+        for member in members:
+            if lab.etcd.state(member) == "killed":
+                raise labs.NodeKilledError(lab=name, node=member)
+        lab.revive_etcd(*members)
+
+    _change(context, name, node, lambda lab: lab.rejoin(node), rejoin_members)
 
 
-def _change(context: CommandContext, name: str, node: str, change: Callable[[Lab], None]) -> None:
+def _change(
+    context: CommandContext,
+    name: str,
+    node: str,
+    change: Callable[[Lab], None],
+    change_etcd: Callable[[Lab, list[str]], None] | None = None,
+) -> None:
     require_root()
     lab = labs.find(name)
-    with callers_core_limit():  # a new agent passes it on to jobs
-        change(lab)
-    state = _state(lab, node, network.links(lab.plan))
+    if change_etcd and (members := lab.etcd_members(node)):
+        change_etcd(lab, members)
+        state = lab.etcd.state(members[0])
+    else:
+        with callers_core_limit():  # a new agent passes it on to jobs
+            change(lab)
+        state = _state(lab, node, network.links(lab.plan))
     document = {"lab": name, "node": node, "state": state}
     context.emit("lab-node", document, lambda: click.echo(f"{node}: {state}"))
 
@@ -233,6 +267,10 @@ def _describe(lab: Lab) -> dict[str, Any]:
             }
             for node in lab.plan.members
         ],
+        "etcd": [
+            {"member": member, "endpoint": lab.etcd.endpoints[member], "state": lab.etcd.state(member)}
+            for member in lab.etcd_members("etcd")
+        ],
     }
 
 
@@ -254,6 +292,10 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
         for nic in node["nics"]
     ]
     print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
+    members = [(lab["lab"], *member.values()) for lab in documents for member in lab["etcd"]]
+    if members:
+        click.echo()
+        print_table(("LAB", "ETCD", "ENDPOINT", "STATE"), members)
 
 
 for _command in (

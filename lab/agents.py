@@ -6,12 +6,13 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import host_names, namespaces
+from cw_snapshot.lab.etcd import PREFIX
 from cw_snapshot.lab.topology import LabNode, LabTopology
 
 PORT = 7431
@@ -32,6 +33,7 @@ _INHERITED_SETTINGS = (
 the size of their caches, and which ranks get a page worker.
 """
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
+_STORE_SCHEMA = "cw-snapshot/cluster/2"
 
 
 class AgentNotStartedError(CwError):
@@ -61,10 +63,13 @@ def certificates_folder(folder: Path) -> Path:
     return folder / "certificates"
 
 
-def write_cluster(plan: LabTopology, folder: Path) -> Path:
-    """Write the lab's cluster file, from which commands learn the addresses of its agents."""
+def write_cluster(plan: LabTopology, folder: Path, etcd: Sequence[str] = ()) -> Path:
+    """Write the lab's cluster file, from which commands learn the addresses of its agents.
+
+    :param etcd: HOST:PORT of the members of its etcd, if it has one.
+    """
     path = folder / "cluster.json"
-    document = {
+    document: dict[str, object] = {
         "schema": _CLUSTER_SCHEMA,
         "authority": "certificates/ca.pem",
         "certificate": "certificates/coordinator.pem",
@@ -72,6 +77,8 @@ def write_cluster(plan: LabTopology, folder: Path) -> Path:
         "nodes": {node.name: f"{node.address}:{PORT}" for node in plan.members},
         "node_states": STATES,
     }
+    if etcd:
+        document |= {"schema": _STORE_SCHEMA, "store": {"etcd": {"endpoints": [*etcd], "prefix": PREFIX}}}
     path.write_text(json.dumps(document, indent=1) + "\n")
     return path
 

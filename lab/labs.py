@@ -22,6 +22,7 @@ from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.lab import agents, namespaces, network
+from cw_snapshot.lab.etcd import ROOT, LabEtcd, program
 from cw_snapshot.lab.topology import MAX_NICS, MAX_NODES, LabNode, LabTopology, free_block
 from cw_snapshot.lab.topology import network as block_network
 from cw_snapshot.snapshot.native import tool
@@ -64,7 +65,7 @@ class NodeKilledError(CwError):
 
 
 class LabDiffersError(CwError):
-    """Lab {lab} is already up, with {nodes} nodes and {nics} NICs.
+    """Lab {lab} is already up, with {nodes} nodes and {nics} NICs{etcd}.
 
     Fix: `cw-snapshot lab down --lab {lab}` first, or give the new one another name with --lab.
     """
@@ -103,6 +104,26 @@ class Lab:
         which TLS certificates to use.
         """
         return self.folder / "cluster.json"
+
+    @property
+    def etcd(self) -> LabEtcd:
+        """The lab's etcd, if :attr:`has_etcd`. It runs beside the bridges, so no node's death touches it."""
+        addresses = {member: str(address.ip) for member, address in self.plan.etcd_addresses.items()}
+        certificates = agents.certificates_folder(self.folder)
+        return LabEtcd(self.folder / "etcd", certificates, addresses, self.plan.switch)
+
+    @property
+    def has_etcd(self) -> bool:
+        return self.etcd.folder.is_dir()
+
+    def etcd_members(self, name: str) -> list[str]:
+        """Return the members of the lab's etcd that a name stands for: `etcd` for all, `etcd2` for one."""
+        return [member for member in self.etcd.addresses if self.has_etcd and name in (member, "etcd")]
+
+    def revive_etcd(self, *members: str) -> None:
+        """Restart or continue members of the lab's etcd."""
+        with _lock():
+            self.etcd.revive(*members)
 
     def node(self, name: str) -> LabNode:
         """Return the node with this name.
@@ -180,25 +201,30 @@ class Lab:
         draft.replace(self._mark_path(node, kind))
 
 
-def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
+def up(name: str, nodes: int, nics: int, *, etcd: bool = False) -> tuple[Lab, bool]:
     """Create a lab, unless it is already up and intact. Return the lab, and whether it is new.
 
     First removes what an interrupted `up` or `down` left of a lab with the same name.
 
-    :raises LabDiffersError: the lab is already up, with another number of nodes or NICs.
+    :param etcd: keep the cluster's state in an etcd of three members.
+    :raises LabDiffersError: the lab is already up, with another number of nodes or NICs, or without etcd.
     """
     from cw_snapshot.lab import certificates  # cryptography is slow to import
 
     _check(name, nodes, nics)
+    for needed in ("etcd", "etcdctl") if etcd else ():
+        program(needed)
     with _lock():
         found = _read(name)
         if found is not None and not network.missing_parts(found.plan):
-            if (found.plan.nodes, found.plan.nics) != (nodes, nics):
-                raise LabDiffersError(lab=name, nodes=found.plan.nodes, nics=found.plan.nics)
+            lacks = ", and without etcd" if etcd and not found.has_etcd else ""
+            if lacks or (found.plan.nodes, found.plan.nics) != (nodes, nics):
+                raise LabDiffersError(lab=name, nodes=found.plan.nodes, nics=found.plan.nics, etcd=lacks)
             agents.start_missing(found.plan, found.folder)
             return found, False
         _remove(name)
         plan = LabTopology(name, nodes, nics, _choose_block(name))
+        lab = Lab(plan, FOLDER / name)
         try:
             network.create(plan)
             (FOLDER / name).mkdir(mode=0o700)
@@ -206,15 +232,20 @@ def up(name: str, nodes: int, nics: int) -> tuple[Lab, bool]:
                 f"lab {name}",
                 {node.name: node.address for node in plan.members},
                 agents.certificates_folder(FOLDER / name),
+                lab.etcd.addresses if etcd else {},
+                [ROOT] if etcd else [],
             )
-            agents.write_cluster(plan, FOLDER / name)
+            if etcd:
+                network.add_etcd_addresses(plan)
+                lab.etcd.create()
+            agents.write_cluster(plan, FOLDER / name, [*lab.etcd.endpoints.values()] if etcd else [])
             agents.start_missing(plan, FOLDER / name)
         except BaseException:
             _remove(name)
             raise
         # Last: without its record a lab is half-made.
         _write(plan)
-    return Lab(plan, FOLDER / name), True
+    return lab, True
 
 
 def down(name: str) -> None:

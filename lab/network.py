@@ -101,6 +101,12 @@ def create(plan: LabTopology) -> None:
         _make_node(plan, node)
 
 
+def add_etcd_addresses(plan: LabTopology) -> None:
+    """Give the bridges' namespace the addresses of etcd, which the host and the nodes can then reach."""
+    commands = [f"address add {address} dev br-mgmt" for address in plan.etcd_addresses.values()]
+    namespaces.batch(commands, namespace=plan.switch)
+
+
 def _switch(plan: LabTopology) -> Iterator[str]:
     yield "link set lo up"
     for bridge in plan.bridges:

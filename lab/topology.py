@@ -34,6 +34,7 @@ _FIRST_BLOCK, _BLOCKS = 64, 64
 """
 _MANAGEMENT_NET = 255
 _HOST_NUMBER = 254
+_ETCD_NUMBERS = (251, 252, 253)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +90,11 @@ class LabTopology:
     @property
     def host_address(self) -> IPv4Interface:
         return self._ipv4(_MANAGEMENT_NET, _HOST_NUMBER)
+
+    @property
+    def etcd_addresses(self) -> dict[str, IPv4Interface]:
+        """The addresses for the members of an etcd, by name. They are put on the management bridge."""
+        return {f"etcd{n}": self._ipv4(_MANAGEMENT_NET, host) for n, host in enumerate(_ETCD_NUMBERS, 1)}
 
     @property
     def gateway(self) -> str:

@@ -15,9 +15,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from cw_snapshot.lab.etcd import LabEtcd
 from tests import criu_variants, fake_cudart, prefork, real_nccl
 from tests.criu_variants import USUAL, VARIANTS, Variant
 from tests.engine import Engine, require_criu
+from tests.etcd import EmptyEtcd, running_etcd
 from tests.shared import shared
 
 _CHOSEN = pytest.StashKey[Variant]()
@@ -136,6 +138,20 @@ def engine(tmp_path: Path, criu_variant: Variant, forks: None) -> Iterator[Engin
         yield made
     finally:
         made.clean_up()
+
+
+@pytest.fixture(scope="session")
+def etcd_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabEtcd]:
+    with running_etcd(tmp_path_factory.mktemp("etcd")) as server:
+        yield server
+
+
+@pytest.fixture
+def etcd(etcd_server: LabEtcd, tmp_path: Path) -> Iterator[EmptyEtcd]:
+    """An empty store in a real etcd of one member. A test may kill or pause `etcd.server`."""
+    yield EmptyEtcd.on(etcd_server, tmp_path)
+    if etcd_server.state("etcd1") != "up":
+        etcd_server.revive()
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from cw_snapshot.cli import policy_page, user_service
 from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator import input_files, slurm_allocation, strict_yaml
 from cw_snapshot.coordinator.claims.groups import GROUP_SIZE
+from cw_snapshot.coordinator.cluster_store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.node.operations import upload
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
@@ -49,6 +50,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "groups of a job": [in_c("criu_cow_c/init/init_options.h", "MAX_GROUPS")],
         "ranks that `run` starts on a node": [in_c("criu_cow_c/tools/ranks.c", "MAX_RANKS")],
         "size of a snapshot's commit": [MAX_COMMIT_SIZE],
+        "size of a document in the cluster's store": [MAX_DOCUMENT_BYTES],
         "containers of a job": [request._MAX_TREES],
         "running jobs of a user on a node": [defaults.user_jobs],
         "requests of a user in a minute": [defaults.user_requests],

@@ -50,6 +50,27 @@ class ClusterStoreUnreachableError(CwError):
     exit_code = ExitCode.UNREACHABLE
 
 
+class ClusterStoreDeniedError(ClusterStoreUnreachableError):
+    """The cluster's store, {store}, can't be used with our identity: {why}
+
+    Fix: docs/guides/cluster-store.md says which certificates and roles it needs. Running jobs go on without
+    it.
+    """
+
+    code = "cluster-store-denied"
+    exit_code = ExitCode.NOT_PERMITTED
+
+
+class ClusterStoreFullError(ClusterStoreUnreachableError):
+    """The cluster's store, {store}, has reached its quota, and refuses writes.
+
+    Fix: run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, as in
+    docs/guides/cluster-store.md. Running jobs go on without it.
+    """
+
+    code = "cluster-store-full"
+
+
 class HoldLostError(CwError):
     """This process no longer holds {key} in the cluster's store: it was stopped or cut off for too long.
 
@@ -178,7 +199,7 @@ def check_key(key: str, *, document: bool) -> str:
 def folder_prefix(folder: str) -> str:
     """Return how the keys in a folder begin. The top folder is ""."""
     folder = folder.rstrip("/")
-    return f"{check_key(folder, document=False)}/" if folder else ""
+    return f"{check_key(folder, document=folder.endswith(DOCUMENT_SUFFIXES))}/" if folder else ""
 
 
 def encode_document(key: str, document: Document) -> str:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster_file import ClusterFile, ClusterFileError, EtcdConfig, KubernetesConfig
 from cw_snapshot.coordinator.cluster_store.directory import DirectoryStore
-from cw_snapshot.coordinator.cluster_store.interface import ClusterStore, ClusterStoreUnreachableError
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStore
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.settings import Settings
@@ -70,4 +70,6 @@ def _shared_store(config: EtcdConfig | KubernetesConfig) -> ClusterStore:
         from cw_snapshot.coordinator.cluster_store.kubernetes.store import KubernetesStore
 
         return KubernetesStore.of(config)
-    raise ClusterStoreUnreachableError(store=config, why="this version has no client for it")
+    from cw_snapshot.coordinator.cluster_store.etcd.store import EtcdStore
+
+    return EtcdStore(config)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -23,13 +24,13 @@ Losses = dict[int, dict[str, str]]
 
 @pytest.fixture
 def make_lab(forks: None) -> Iterator[MakeLab]:
-    """`make_lab(nodes=2, nics=2, suffix="")`: a lab of this test."""
+    """`make_lab(nodes=2, nics=2, suffix="", etcd=False)`: a lab of this test."""
     made: list[str] = []
 
-    def make(nodes: int = 2, nics: int = 2, suffix: str = "") -> Lab:
+    def make(nodes: int = 2, nics: int = 2, suffix: str = "", *, etcd: bool = False) -> Lab:
         name = f"test{os.getpid()}{suffix}"
         made.append(name)
-        return labs.up(name, nodes, nics)[0]
+        return labs.up(name, nodes, nics, etcd=etcd)[0]
 
     try:
         yield make
@@ -49,6 +50,30 @@ def training(engine: Engine, make_lab: MakeLab) -> Cluster:
 def cluster(engine: Engine, make_lab: MakeLab) -> Cluster:
     """Four nodes for ranks that exchange numbers."""
     return Cluster(engine, make_lab(nodes=4, nics=2), EXCHANGE)
+
+
+@pytest.fixture
+def machines(engine: Engine, make_lab: MakeLab) -> Iterator[list[Cluster]]:
+    """Three machines that command one lab of four nodes with etcd: `a, b, c = machines`."""
+    with machines_of(Cluster(engine, make_lab(nodes=4, nics=2, etcd=True), EXCHANGE)) as all_three:
+        yield all_three
+
+
+@contextmanager
+def machines_of(first: Cluster, count: int = 3) -> Iterator[list[Cluster]]:
+    """`first` and more machines. They share the repository and the job's output, but no state directory."""
+    others = [copy(first) for _ in range(count - 1)]
+    for number, other in enumerate(others, 2):
+        other.engine = Engine(first.engine.folder / f"machine{number}", first.engine.variant)
+        other.engine.repository = first.engine.repository
+        other.engine.environment = first.engine.environment | {
+            "CW_SNAPSHOT_STATE_DIR": str(other.engine.state)
+        }
+    try:
+        yield [first, *others]
+    finally:
+        for other in others:
+            other.engine.clean_up()
 
 
 def undisturbed_losses(folder: Path, program: Program, ranks: int = 2) -> Losses:

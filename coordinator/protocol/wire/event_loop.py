@@ -5,13 +5,18 @@ many nodes.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from functools import cache
+from itertools import count
 from typing import Any, TypeVar
+
+import grpc
 
 _T = TypeVar("_T")
 _STARTING = threading.Lock()
+_channels = count()
 
 
 def event_loop() -> asyncio.AbstractEventLoop:
@@ -32,3 +37,19 @@ def wait_for(work: Coroutine[Any, Any, _T]) -> _T:
     or raise its error. Calling this from that loop's own thread would deadlock.
     """
     return asyncio.run_coroutine_threadsafe(work, event_loop()).result()
+
+
+def open_channel(
+    address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
+) -> grpc.aio.Channel:
+    """Open a gRPC channel. Call this on the event loop: a channel belongs to the loop that made it."""
+    # By default gRPC prints events that we report ourselves, such as an agent that stops. It reads this
+    # variable once, at its first channel. Jobs must not inherit it.
+    quiet = next(_channels) == 0 and "GRPC_VERBOSITY" not in os.environ
+    if quiet:
+        os.environ["GRPC_VERBOSITY"] = "ERROR"
+    try:
+        return grpc.aio.secure_channel(address, credentials, options=options)
+    finally:
+        if quiet:
+            del os.environ["GRPC_VERBOSITY"]

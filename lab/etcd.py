@@ -1,0 +1,253 @@
+"""A real etcd for a lab: its members, its roles, and killing, stopping and restarting members.
+
+It is set up as docs/guides/cluster-store.md says, but for two things. Its members talk to each other without
+TLS, on a loopback interface that no node can reach. And they don't sync their disk, since a lab ends at a
+reboot.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.lab import namespaces
+
+PREFIX = "/cw-snapshot"
+ROOT = "root"
+"""The common name of the certificate that administers etcd."""
+_COORDINATOR = "cw-snapshot-coordinator"
+_ROLES = (
+    ("user", "add", ROOT, "--no-password"),
+    ("role", "add", ROOT),
+    ("user", "grant-role", ROOT, ROOT),
+    ("role", "add", "cw-snapshot"),
+    ("role", "grant-permission", "cw-snapshot", "--prefix", "readwrite", f"{PREFIX}/"),
+    ("user", "add", _COORDINATOR, "--no-password"),
+    ("user", "grant-role", _COORDINATOR, "cw-snapshot"),
+    ("auth", "enable"),
+)
+_PATIENCE_SECONDS = 60
+_FIRST_PEER_PORT = 23801
+
+
+class EtcdMissingError(CwError):
+    """A lab with etcd needs the program {program}, which is not installed.
+
+    Fix: `apt install etcd-server etcd-client`, then `systemctl disable --now etcd`, as the lab starts its
+    own. Elsewhere put etcd and etcdctl, 3.4.10 or newer, on the PATH.
+    """
+
+    code = "etcd-missing"
+    exit_code = ExitCode.REFUSED
+
+
+class EtcdNotStartedError(CwError):
+    """The lab's etcd does not work: {why}
+
+    Fix: the evidence has the last lines of its logs. Correct the cause, and repeat the command.
+    """
+
+    code = "etcd-not-started"
+    exit_code = ExitCode.ABORTED
+
+
+def program(name: str) -> str:
+    """Return the path of `etcd` or `etcdctl`: on the PATH, or beside our Python, where scripts/test puts it.
+
+    :raises EtcdMissingError: there is none.
+    """
+    found = shutil.which(name) or shutil.which(name, path=Path(sys.executable).parent)
+    if found is None:
+        raise EtcdMissingError(program=name)
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class LabEtcd:
+    """An etcd cluster on this machine. A method that takes members acts on all if it gets none."""
+
+    folder: Path
+    """For each member's data, log and pid."""
+    certificates: Path
+    """The folder with `ca.pem`, and NAME.pem and NAME.key of each member and of `root`."""
+    addresses: Mapping[str, str]
+    """The IP address of each member, by name."""
+    namespace: str | None = None
+    """The network namespace of the members. Without one, their addresses must be loopback addresses."""
+    port: int = 2379
+    options: Sequence[str] = ()
+    """More arguments for etcd."""
+
+    @property
+    def endpoints(self) -> dict[str, str]:
+        """HOST:PORT of each member, by name."""
+        return {member: f"{address}:{self.port}" for member, address in self.addresses.items()}
+
+    def create(self, *, authentication: bool = True) -> None:
+        """Start a new cluster, in which only the coordinator's certificate may use our keys."""
+        self.folder.mkdir(mode=0o700)
+        self.revive()
+        for words in _ROLES if authentication else ():
+            self.control(*words)
+
+    def state(self, member: str) -> str:
+        """Return `up`, `isolated` (stopped) or `killed`."""
+        if (pid := self.pid(member)) is not None:
+            with suppress(OSError):
+                stopped = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
+                return "isolated" if stopped else "up"
+        return "killed"
+
+    def pid(self, member: str) -> int | None:
+        """Return the pid of a member, or None if it has no process."""
+        with suppress(OSError, ValueError):
+            pid = int((self.folder / f"{member}.pid").read_text())
+            if os.fsencode(self._data_option(member)) in Path(f"/proc/{pid}/cmdline").read_bytes().split(
+                b"\0"
+            ):
+                return pid
+        return None
+
+    def kill(self, *members: str) -> None:
+        """Kill members, and wait until they are gone. Their data stays."""
+        for pid in self._pids(members):
+            with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(pid)) as process:
+                signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+                ended = select.poll()
+                ended.register(process, select.POLLIN)
+                ended.poll(1000 * _PATIENCE_SECONDS)
+
+    def pause(self, *members: str) -> None:
+        """Stop members with SIGSTOP. Their connections stay open, and nothing answers on them."""
+        self._signal(members, signal.SIGSTOP)
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while "up" in map(self.state, members or self.addresses) and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+    def revive(self, *members: str) -> None:
+        """Restart or continue members. If a majority then runs, wait until each that runs answers.
+
+        :raises EtcdNotStartedError: one does not.
+        """
+        self._signal(members, signal.SIGCONT)
+        for member in members or self.addresses:
+            if self.pid(member) is None:
+                self._start(member)
+        running = [member for member in self.addresses if self.state(member) == "up"]
+        for member in members or self.addresses:
+            if member not in running:
+                raise EtcdNotStartedError(why=f"{member} has exited", evidence=self._last_lines())
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        for member in running if 2 * len(running) > len(self.addresses) else ():
+            while self._etcdctl(("get", PREFIX), [member], seconds=2).returncode:
+                if self.pid(member) is None or time.monotonic() > deadline:
+                    raise EtcdNotStartedError(why=f"{member} does not answer", evidence=self._last_lines())
+                time.sleep(0.1)
+
+    def control(self, *words: str, member: str | None = None) -> str:
+        """Run etcdctl as etcd's root user, and return its output.
+
+        :param member: the one to ask; by default any that is up.
+        """
+        asked = [member] if member else [one for one in self.addresses if self.state(one) == "up"]
+        done = self._etcdctl(words, asked or [*self.addresses], _PATIENCE_SECONDS)
+        if done.returncode:
+            evidence = [*done.stderr.splitlines()[-1:], *self._last_lines()]
+            raise EtcdNotStartedError(why=f"`etcdctl {' '.join(words)}` failed", evidence=evidence)
+        return done.stdout
+
+    def _etcdctl(
+        self, words: Sequence[str], members: Sequence[str], seconds: int
+    ) -> subprocess.CompletedProcess[str]:
+        options = {
+            "endpoints": ",".join(f"https://{self.endpoints[member]}" for member in members),
+            "cacert": self.certificates / "ca.pem",
+            "cert": self.certificates / f"{ROOT}.pem",
+            "key": self.certificates / f"{ROOT}.key",
+            "dial-timeout": f"{seconds}s",
+            "command-timeout": f"{seconds}s",
+        }
+        command = [program("etcdctl"), *(f"--{name}={value}" for name, value in options.items()), *words]
+        # No environment: a proxy or ETCDCTL_* variable is meant for another etcd.
+        return subprocess.run(command, env={}, capture_output=True, text=True, errors="replace", check=False)
+
+    def _start(self, member: str) -> None:
+        peers = {
+            one: f"http://{'127.0.0.1' if self.namespace else address}:{port}"
+            for port, (one, address) in enumerate(self.addresses.items(), _FIRST_PEER_PORT)
+        }
+        options = {
+            "name": member,
+            "listen-client-urls": f"https://{self.endpoints[member]}",
+            "advertise-client-urls": f"https://{self.endpoints[member]}",
+            "listen-peer-urls": peers[member],
+            "initial-advertise-peer-urls": peers[member],
+            "initial-cluster": ",".join(f"{one}={url}" for one, url in peers.items()),
+            "client-cert-auth": "true",
+            "trusted-ca-file": self.certificates / "ca.pem",
+            "cert-file": self.certificates / f"{member}.pem",
+            "key-file": self.certificates / f"{member}.key",
+            "auto-compaction-mode": "revision",
+            "auto-compaction-retention": "1000",
+            "enable-grpc-gateway": "false",
+            "unsafe-no-fsync": "true",
+        }
+        words = [self._data_option(member), *(f"--{name}={value}" for name, value in options.items())]
+        # Keep the labs' lock held until it has entered its namespace: before that it can't be found there.
+        locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
+        enter = namespaces.command_prefix(self.namespace) if self.namespace else []
+        detached = ["bash", "-c", f'"$@" >&2 {locks} & echo $!', "bash"]
+        with (self.folder / f"{member}.log").open("a") as log:
+            pid = subprocess.run(
+                [*enter, *detached, program("etcd"), *words, *self.options],
+                pass_fds=[*namespaces.inherited],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                cwd="/",
+                env={"PATH": os.environ.get("PATH", os.defpath), "GOMAXPROCS": "2"},
+                start_new_session=True,
+                check=False,
+            ).stdout
+        (self.folder / f"{member}.pid").write_bytes(pid)
+        # Its command line is empty for an instant of exec(2).
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while time.monotonic() < deadline and _is_starting(pid):
+            time.sleep(0.005)
+
+    def _data_option(self, member: str) -> str:
+        return f"--data-dir={self.folder / member}"
+
+    def _pids(self, members: Sequence[str]) -> list[int]:
+        return [pid for member in members or self.addresses if (pid := self.pid(member)) is not None]
+
+    def _signal(self, members: Sequence[str], number: signal.Signals) -> None:
+        for pid in self._pids(members):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def _last_lines(self) -> list[str]:
+        return [
+            f"{log.stem}: {line}"
+            for log in sorted(self.folder.glob("*.log"))
+            for line in log.read_text(errors="replace").splitlines()[-3:]
+        ]
+
+
+def _is_starting(pid: bytes) -> bool:
+    """Return whether a process lives, and has not yet become etcd."""
+    with suppress(OSError, ValueError):
+        process = Path(f"/proc/{int(pid)}")
+        lives = not (process / "stat").read_text().rpartition(") ")[2].startswith("Z")
+        return lives and not (process / "cmdline").read_bytes().partition(b"\0")[0].endswith(b"etcd")
+    return False
