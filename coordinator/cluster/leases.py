@@ -12,6 +12,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.node.lease_guard_start import FIRST_GRANT_TIMEOUT
 from cw_snapshot.coordinator.protocol.lease_rules import (
     LONGEST_TERM,
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import lease_json
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
@@ -32,7 +34,10 @@ PROTOCOL = 6
 """The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
 lease guard.
 """
+NO_LEASE = "lease-lost"
+"""The code of the finding in the record of a job that a recovery could not give a lease again."""
 _FEWEST_WITNESSES = 3
+_PROBE_TIMEOUT = timedelta(seconds=5)
 _VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
 _Replies = Mapping[str, WitnessReply]
 
@@ -120,27 +125,48 @@ def fence(job_id: str, incarnation: int, cluster: Cluster) -> LeaseStatus:
         return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
 
 
-def add_lease(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster, term: timedelta) -> None:
+def add_lease(
+    jobs: ClusterJobStore,
+    job: ClusterJob,
+    cluster: Cluster,
+    term: timedelta,
+    settings: Settings | None = None,
+) -> None:
     """Give a running job a lease. If it has one already, keep that, and send it to witnesses that have missed
     it.
 
+    :param settings: they name the cluster's store, which has the witnesses of new leases.
     :raises CwError: that failed, and the job runs on. Some trees may have got lease guards, but the lease
         can't yet prove a tree dead; call again.
     """
-    with quorum_of(job.id, cluster) as quorum:
-        if job.lease:
+    if job.lease:
+        with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
             if lease := _lease_of_job(job, _read_quorum(quorum)):
                 quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": []})
                 quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
-            return
-        check_term(cluster, term)
-        with jobs.lock(job.id):
-            now = jobs.find(job.id)
-            if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
-                raise BusyError(job=job.id)
+        return
+    check_term(cluster, term)
+    chosen = job.witnesses
+    # Guards that an earlier attempt has started need the same witnesses. Without a majority they die anyway.
+    if not chosen or len(_answering(cluster.only(chosen))) < majority(chosen):
+        chosen = for_new_lease(job, cluster, settings, partial(_answering, cluster))
+    with jobs.lock(job.id):
+        now = jobs.find(job.id)
+        if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
+            raise BusyError(job=job.id)
+        if chosen != job.witnesses:
+            job = jobs.update(job, witnesses=chosen)
+        with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
             lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
             _start_guards(quorum, lease, job, new=False)
-            jobs.update(job, lease=lease.term)
+        findings = [one for one in job.start_findings if one.get("code") != NO_LEASE]
+        jobs.update(job, lease=lease.term, start_findings=findings)
+
+
+def _answering(cluster: Cluster) -> list[str]:
+    with cluster.connect(list(cluster.nodes)) as clients:
+        answers = ask_all({node: partial(one.describe, "", _PROBE_TIMEOUT) for node, one in clients.items()})
+    return [node for node, answer in answers.items() if not isinstance(answer, CwError)]
 
 
 def check_term(cluster: Cluster, term: timedelta) -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
 from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.operations import failures, incarnations
@@ -404,7 +405,8 @@ class ClusterExecutor(Executor):
                     check([], awake.result(), operation=name)
                     jobs.confirm(job)
                     if term:
-                        leased.enter_context(self._leased(self.job(job), name, request.assume_dead))
+                        living = awake.result().nodes
+                        leased.enter_context(self._leased(self.job(job), name, request.assume_dead, living))
                     else:
                         leases.void_leases(job, awake.result())
 
@@ -420,11 +422,15 @@ class ClusterExecutor(Executor):
             raise failures.RestoreAbortedError(cause=error.message, fix="restore again.") from error
 
     @contextmanager
-    def _leased(self, job: ClusterJob, operation: str, dead: Sequence[str]) -> Iterator[None]:
+    def _leased(
+        self, job: ClusterJob, operation: str, dead: Sequence[str], awake: Collection[str]
+    ) -> Iterator[None]:
         """Get a lease for a restore, and send it to the participants with the next phase."""
         assert self._transport is not None
         self.refuse_old_agents(job.nodes, leases.PROTOCOL)
-        with quorum_of(job.id, self.cluster) as quorum:
+        if witnesses := for_new_lease(job, self.cluster, self.settings, lambda: awake):
+            job = self.store.cluster.update(job, witnesses=witnesses)
+        with quorum_of(job.id, with_witnesses_of(job, self.cluster)) as quorum:
             lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
             participants = zip(participant_names(job.nodes), job.nodes, strict=True)
             self._transport.attach_inputs(

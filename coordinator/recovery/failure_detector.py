@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.recoverable import recovery_sources
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -105,7 +106,9 @@ class FailureDetector:
             found = survey_nodes(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
             if self.jobs.find(self.job) == before:  # or a migration has just ended
                 break
-        lease = leases.lease_status(self.job, self.cluster) if self._has_quorum(found) else None
+        leased = with_witnesses_of(job, self.cluster)
+        has_quorum = len(leased.witnesses.keys() & found.awake) >= majority(leased.witnesses)
+        lease = leases.lease_status(self.job, leased) if has_quorum else None
         others = migrating = undecided_migration_nodes(self.jobs, self.job)
         if job is None or (is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))):
             # Without its record, the job may be anywhere.
@@ -139,10 +142,6 @@ class FailureDetector:
             else:
                 return {node for node, state in states.items() if state.off}
         return set()
-
-    def _has_quorum(self, found: NodeSurvey) -> bool:
-        witnesses = self.cluster.witnesses
-        return len(witnesses.keys() & found.awake) >= majority(witnesses)
 
     def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]

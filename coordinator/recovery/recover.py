@@ -16,6 +16,8 @@ from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.cluster.recoverable import RecoverySources, recovery_sources
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
+from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.lead.reports import RestoreReport
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import check_targets
@@ -46,6 +48,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import causing_signal
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
@@ -189,6 +192,9 @@ class Recovery:
                 )
             return None
         report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
+        witnesses = WitnessHealth.of(witnesses_of(job, self._cluster), found.survey.awake)
+        if job.lease and witnesses.margin < 0:
+            report.notes.append(f"its lease ran out, which ends the trees on healthy nodes too: {witnesses}")
         scheduler = scheduler_of(job, self._settings)
         replacement = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
         with self._sources(found) as offered:
@@ -208,6 +214,7 @@ class Recovery:
                     self._clear_old_stop(found)
                     commit, restored = self._restore_any(found, commits, nodes, offered)
                     self._note_running(restored)
+                    self._note_lost_lease(job)
         report.snapshot, report.level = commit.snapshot, levels[commit.snapshot]
         self._timer.time_redone(job, commit)
         return restored
@@ -280,11 +287,11 @@ class Recovery:
         job, safe_at, running = found.loss.job, 0.0, self._still_running(found.survey)
         self._jobs.update(job, leaving=found.loss.nodes)  # if we fail and they return, the job is still due
         if leased := [node for node, proof in found.proofs.items() if proof == BY_LEASE]:
-            left = leases.fence(job.id, job.incarnation, self._cluster).left
+            left = leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster)).left
             safe_at = time.monotonic() + max(left[tree] for tree in unreachable_trees(found.loss, leased))
         elif found.lease:
             with suppress(CwError):  # only in case a node was wrongly assumed dead
-                leases.fence(job.id, job.incarnation, self._cluster)
+                leases.fence(job.id, job.incarnation, with_witnesses_of(job, self._cluster))
         self._kill(running)
         time.sleep(max(0.0, safe_at - time.monotonic()))
         self._timer.lap("stop")
@@ -368,6 +375,16 @@ class Recovery:
                     raise
             self._abort_operations()  # a new take may have begun, or a node is still undoing one
             time.sleep(deadlines.HURRIED_ABORT.total_seconds())
+
+    def _note_lost_lease(self, before: ClusterJob) -> None:
+        """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
+        if before.lease or any(one.get("code") == leases.NO_LEASE for one in before.start_findings):
+            what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
+            fix = "bring the witnesses back; a policy with `lease` then gives it a new one"
+            lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
+            with suppress(OSError, CwError):  # the report says it too
+                if (now := self._jobs.find(self._job)) and not now.lease:
+                    self._jobs.update(now, start_findings=[*now.start_findings, lost.to_json()])
 
     def _note_running(self, restored: RestoreReport) -> None:
         self._timer.time_running()

@@ -125,6 +125,16 @@ def nodes_of(found: SlurmJob) -> list[str]:
     return run(f"expand {found.hostlist}", "scontrol", "show", "hostnames", found.hostlist).stdout.split()
 
 
+def switches() -> dict[str, str]:
+    """Return, by node name, its leaf switch or block in Slurm's topology; nothing if it has none."""
+    found = {}
+    shown = run("show its topology", "scontrol", "show", "topology").stdout
+    for switch, hostlist in slurm_output.parse_topology(shown).items():
+        nodes = run(f"expand {hostlist}", "scontrol", "show", "hostnames", hostlist).stdout.split()
+        found |= dict.fromkeys(nodes, switch)
+    return found
+
+
 def drain(node: str, reason: str) -> None:
     # scontrol strips a quote at either end.
     text = f'Reason="cw-snapshot: {" ".join(reason.split())}"'

@@ -153,6 +153,17 @@ def parse_job(text: str) -> SlurmJob:
     return SlurmJob(int(number), int(uid), int(gid), *rest)
 
 
+def parse_topology(text: str) -> dict[str, str]:
+    """Parse the output of `scontrol show topology` into the hostlist of each leaf switch or block."""
+    found = {}
+    for line in text.splitlines():
+        fields = {name: value for name, _, value in (word.partition("=") for word in line.split())}
+        name = fields.get("SwitchName") or fields.get("BlockName")
+        if name and fields.get("Level", "0") == "0" and fields.get("Nodes"):
+            found[name] = fields["Nodes"]
+    return found
+
+
 def parse_configuration(text: str) -> dict[str, str]:
     """Return the settings of `scontrol show config` that have a value."""
     found = re.findall(r"^(\w+) *= (\S+)", text, re.MULTILINE)

@@ -90,6 +90,8 @@ class ClusterJob:
     """The node on which each tree was started, by whose addresses the job knows it. Empty until the job's
     first restore or migration.
     """
+    witnesses: list[str] = field(default_factory=list)
+    """The witnesses of the job's lease, in a cluster with a store. If empty, they are the cluster file's."""
 
     @property
     def may_run_on(self) -> list[str]:
@@ -135,6 +137,8 @@ def _document_of(record: ClusterJob | OpenMigration) -> Document:
 def _migration_document(migration: OpenMigration) -> Document:
     # Older versions fail at a field of `after` that they don't know.
     after = {k: v for k, v in migration.after.items() if k not in ("start_findings", "first_nodes")}
+    if not after.get("witnesses"):
+        after.pop("witnesses", None)
     return _document_of(replace(migration, after=after))
 
 
