@@ -39,6 +39,13 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} has lost {{ $value }} nodes and is still down"
           description: "The runner's log says why; so does `cw-snapshot recover {{ $labels.job_id }} --plan`."
+      - alert: LastWitnesses
+        expr: cw_snapshot_witness_margin < 1
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "one more dead witness ends {{ $labels.job_id }}"
+          description: "`cw-snapshot ps` names the witnesses to bring back."
       - alert: GpuFailed
         expr: max_over_time(cw_snapshot_sick_node{fatal="true"}[30m]) > 0
         labels: {severity: page}

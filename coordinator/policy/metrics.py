@@ -41,6 +41,7 @@ _HEALING_HELP = {
     "recovery_tries_left": "Tries before the runner gives up.",
     "recovery_outage_seconds": "From the death to the first step, in the last recovery.",
     "recovery_redone_seconds": "Work that the last recovery rolled back.",
+    "witness_margin": "How many more witnesses may die before the job's lease ends it.",
     "moves_total": "Attempts to leave sick nodes.",
     "moves_left": "Migration attempts that remain in this hour.",
     "sick_node": "1 for each sign that a node of the job shows.",
@@ -162,6 +163,8 @@ def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str,
         yield "recovery_tries_left", {}, max(0, rules.recover.tries - state.tries)
         yield "recovery_outage_seconds", {}, state.outage_seconds
         yield "recovery_redone_seconds", {}, state.redone_seconds
+    if supervisor.witness_margin is not None:
+        yield "witness_margin", {}, supervisor.witness_margin
     if rules.migrate:
         for result in ("moved", "restarted", "failed"):
             yield "moves_total", {"result": result}, state.counts.get(f"migrate:{result}", 0)

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.migration import report_interrupted
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_REPOSITORY, NO_SPARE, Outage
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
+from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import snapshot_time
@@ -67,6 +68,7 @@ class AutoRecovery:
         """
         self._unread_since: float | None = None
         self._ran = False
+        self._witnesses = WitnessWatch(supervisor)
         self._unproven: tuple[float, Blocker] | None = None
         """When `recover` last gave up waiting for proof of death, and its reason."""
 
@@ -185,8 +187,9 @@ class AutoRecovery:
 
     async def arm_lease(self) -> None:
         """Give the job the lease that its policy asks for, and register it with the witnesses again from time
-        to time. This has its own loop, because a dead witness makes it slow.
+        to time. Also check the witnesses. This has its own loop, because a dead witness makes it slow.
         """
+        await self._witnesses.poll(self._job)
         supervisor, job, rules = self._supervisor, self._job, self._supervisor.rules.recover
         if not (job and rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
             return
@@ -214,9 +217,11 @@ class AutoRecovery:
     async def _on_nodes_lost(self, job: ClusterJob, lost: Sequence[str], rules: RecoverConfig) -> None:
         supervisor = self._supervisor
         gone = [node for node in lost if node not in self._broken]
-        evidence = [f"{node} does not answer, or has lost its part of the job" for node in gone]
+        causes = await self._witnesses.explain(job, gone)
+        evidence = list(dict.fromkeys(causes.values()))
+        evidence += [f"{n} does not answer, or has lost its part of the job" for n in gone if n not in causes]
         evidence += map(str, self._faults)
-        supervisor.log_once("state", f"lost nodes: {'; '.join(evidence)}")
+        supervisor.log_once("state", f"{'down' if causes else 'lost nodes'}: {'; '.join(evidence)}")
         outage = supervisor.state.outage or Outage(
             supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
         )

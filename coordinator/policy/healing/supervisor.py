@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth
     from cw_snapshot.coordinator.diagnostics.stragglers import Straggler
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, HealthReport
 
@@ -78,6 +79,10 @@ class HealingContext:
     """A semaphore that limits for how many jobs at once the runner asks the agents whether they still run. It
     applies only to jobs that the runner has not seen running, such as old ones.
     """
+    witness_checks: dict[tuple[str, ...], tuple[float, asyncio.Future[WitnessHealth]]] = field(
+        default_factory=dict
+    )
+    """By the witnesses that jobs' records name: when the newest check of them began, and its result."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
 
@@ -111,6 +116,8 @@ class JobSupervisor:
     lost: Sequence[str] = ()
     issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
+    witness_margin: int | None = None
+    """How many more witnesses of the job's lease may die; None without a lease."""
     failed_on: dict[str, float] = field(default_factory=dict)
     """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)

@@ -1,0 +1,70 @@
+"""Watches the witnesses of a job's lease, so that the runner warns before their deaths end the job."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth
+
+_TOPIC = "witnesses"
+_INTERVAL = 5.0
+"""Seconds between two checks of one list of witnesses, however many jobs have it; less for a short lease."""
+_NOTICED_WITHIN = 30.0
+"""Seconds within which the runner notices that a lease has ended a job."""
+
+
+class WitnessWatch:
+    """Keeps `witness_margin` of a job's supervisor current, and reports when it is used up."""
+
+    def __init__(self, supervisor: JobSupervisor) -> None:
+        self._supervisor = supervisor
+        self._warned = False
+        self._outage: tuple[int, float, WitnessHealth] | None = None
+        """The incarnation whose witnesses were last seen without a majority, when, and their state."""
+
+    async def poll(self, job: ClusterJob | None) -> None:
+        supervisor = self._supervisor
+        if job is None or not job.lease:
+            supervisor.witness_margin = None
+        elif supervisor.whole or supervisor.lost:
+            health = await self._check(job)
+            if (warning := health.warning([job.id])) and supervisor.whole:
+                self._warned, code = True, "no-majority" if health.margin < 0 else "last-witnesses"
+                if supervisor.log_once(_TOPIC, f"warning: {warning}", code):
+                    more = {"code": code, "message": warning, "evidence": list(health.silent)}
+                    supervisor.events.put_nowait(("warning", "lease", more))
+            elif self._warned and not warning:
+                self._warned = False
+                supervisor.log_once(_TOPIC, "its lease would survive the death of a witness again")
+
+    async def _check(self, job: ClusterJob) -> WitnessHealth:
+        supervisor, checks = self._supervisor, self._supervisor.shared.witness_checks
+        key, old = tuple(job.witnesses), supervisor.ticks - min(_INTERVAL, job.lease / 3)
+        if key not in checks or (checks[key][1].done() and checks[key][0] < old):
+            asking = supervisor.in_thread(supervisor.checker.witness_health, job)
+            checks[key] = supervisor.ticks, asyncio.ensure_future(asking)
+        health = await asyncio.shield(checks[key][1])
+        supervisor.witness_margin = health.margin
+        if health.margin < 0:
+            self._outage = job.incarnation, supervisor.ticks, health
+        return health
+
+    async def explain(self, job: ClusterJob, lost: Sequence[str]) -> dict[str, str]:
+        """Return the cause for each of a job's `lost` nodes that is well, and has lost its tree only because
+        the witnesses were away.
+        """
+        supervisor = self._supervisor
+        if self._outage is None:
+            return {}
+        incarnation, at, health = self._outage
+        if incarnation != job.incarnation or supervisor.ticks - at > job.lease + _NOTICED_WITHIN:
+            return {}
+        silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)
+        why = f"its lease ran out, through no fault of its own nodes: {health}"
+        return {node: why for node in lost if node not in silent}
