@@ -96,7 +96,8 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
-    The warnings from each running job's start follow the table, on stderr.
+    The warnings from each running job's start follow the table, on stderr. So does one if the next dead
+    witness of a lease would end a job.
     """
     store = context.store()
     on_nodes = store.cluster
@@ -147,5 +148,11 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         note(
             printable(f"note: jobs on nodes are listed as this machine has last read them. {outage.message}")
         )
+    if leased := [job for job in cluster_jobs if job.lease and states[job.id] not in ("ended", "lost")]:
+        from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
+
+        with suppress(CwError):  # the note below says why the cluster can't be asked
+            for line in witness_warnings(leased, context.cluster()):
+                note(printable(f"warning: {line}"))
     for reason in sorted(unknown):
         note(f"note: the state of jobs on nodes is unknown. {reason}")

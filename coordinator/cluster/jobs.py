@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.cluster.agents import (
 )
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
@@ -30,6 +31,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.resource_limits import callers_limits
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
@@ -364,12 +366,14 @@ def start(
     environment: Mapping[str, str],
     interface: str | None = None,
     assume_dead: Sequence[str] = (),
+    settings: Settings | None = None,
 ) -> ClusterJob:
     """Start one tree of a job on each node. When one can't be started, the others are ended.
 
     :param environment: the environment variables of the user's command.
     :param interface: the network interface that the job uses on every node; None for the first whose name
         does not begin with `mgmt`.
+    :param settings: they name the cluster's store, which has the witnesses of new leases.
     """
     if len(set(nodes)) != len(nodes):
         raise UsageError(what="a node is named twice in --nodes")
@@ -408,13 +412,18 @@ def start(
                 for tree, node in enumerate(nodes)
             }
             record = replace(record, start_findings=start_checks.findings(request, clients, wanted))
+            living = [*awake.nodes, *nodes]
+            if request.lease:
+                record = replace(record, witnesses=for_new_lease(record, cluster, settings, lambda: living))
             epoch = jobs.confirm(request.job, max(one.fence for one in facts.values()))
             for one in wanted.values():
                 one.epoch = epoch
             starts = {tree: partial(clients[node].start, wanted[node]) for tree, node in enumerate(nodes)}
             answers = {}
             try:
-                with leases.leased_start(record, cluster.only([*awake.nodes, *nodes]), request.lease):
+                with leases.leased_start(
+                    record, with_witnesses_of(record, cluster).only(living), request.lease
+                ):
                     jobs.save(record)
                     answers = ask_all(starts)
                     answers_of(answers)

@@ -111,7 +111,14 @@ class ClusterJobHandle(JobHandle):
         cluster, nodes = self._cluster, self._target_nodes
         with audit.action(self.environment.settings, "run", job=self.id, nodes=nodes):
             job = jobs.start(
-                cluster, self._records, request, nodes, caller_environment(), interface, assume_dead
+                cluster,
+                self._records,
+                request,
+                nodes,
+                caller_environment(),
+                interface,
+                assume_dead,
+                self.environment.settings,
             )
         document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
         document["start_findings"] = job.start_findings

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator import caller_context
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
+from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.lease_witness import witness_of
 from cw_snapshot.coordinator.node.migration.watchdog import MigrationWatchdog
@@ -143,6 +144,8 @@ class Agent:
         self._standbys = StandbyRegistry(settings.state_dir)
         self._host = ""
         self._port: int | None = None
+        self._sweeper = RedirectSweeper(settings.state_dir, self.forget_old_addresses)
+        self._forgetting = threading.Lock()
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
     def start_services(self, address: str) -> None:
@@ -150,6 +153,7 @@ class Agent:
         the cache.
         """
         self.moves.start(address)
+        self._sweeper.start()
         host, _, port = address.rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
         self._exempt_agent_port()
@@ -323,10 +327,11 @@ class Agent:
         """Delete the nftables tables that redirect the old addresses of restored jobs that have ended here,
         because they affect the whole node's traffic.
         """
-        for job in old_addresses.jobs_with_tables():
-            # A job that is just being restored has a table before it has a record.
-            if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
-                old_addresses.remove(old_addresses.table_name(job))
+        with self._forgetting:  # a restore begins here too, so its table can't appear after our check
+            for job in old_addresses.jobs_with_tables():
+                # A job that is just being restored has a table before it has a record.
+                if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
+                    old_addresses.remove(old_addresses.table_name(job))
 
     def _running_trees(self, job: str) -> list[int]:
         stores = tree_stores(self._settings.state_dir)
@@ -425,6 +430,7 @@ class Agent:
             worker.wait()
             frames.close()
             self._under_way.remove(begin)
+            self._sweeper.note(begin.job)
             self.moves.wake()
             if not begin.HasField("take"):  # it may have made a table anew
                 self._exempt_agent_port()

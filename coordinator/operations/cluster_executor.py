@@ -29,8 +29,8 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.replication import Replication
-from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.cluster_store.interface import HoldLostError
 from cw_snapshot.coordinator.lead.reports import TakeReport
 from cw_snapshot.coordinator.manifests import metadata_of_trees
 from cw_snapshot.coordinator.operations import failures, incarnations

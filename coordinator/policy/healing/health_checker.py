@@ -15,6 +15,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
+from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth, answering, witnesses_of
 from cw_snapshot.coordinator.diagnostics.stragglers import Straggler, StragglerMonitor
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
@@ -193,7 +194,12 @@ class HealthChecker:
         )
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
-        leases.add_lease(self._jobs, job, self._cluster(), term)
+        leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
+
+    def witness_health(self, job: ClusterJob) -> WitnessHealth:
+        cluster = self._cluster()
+        witnesses = witnesses_of(job, cluster)
+        return WitnessHealth.of(witnesses, answering(witnesses, cluster))
 
     def nodes(self) -> list[str]:
         return list(self._cluster().nodes)

@@ -61,6 +61,7 @@ class ClusterJobJson(JobFields, total=False):
     leaving: list[str]
     first_started: str
     first_nodes: list[str]
+    witnesses: list[str]
 
 
 class LeaseJson(TypedDict):

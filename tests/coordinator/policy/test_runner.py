@@ -427,6 +427,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
         [HealthIssue("a", "nic", "flaps")],
         Straggler("none"),
     )
+    supervisor.witness_margin = 0
     metrics = PolicyMetrics(supervisors=[supervisor])
     metrics.update({"a": PolicyJobState(stats=stats)}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.cluster.witness_health import WitnessHealth
 from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
-from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
 from cw_snapshot.coordinator.policy.metrics import _healing_samples
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from tests.coordinator.policy.ward import Ward
@@ -28,8 +27,7 @@ class LeasedWard(Ward):
     def margin_without(self, dead: str) -> list[float]:
         self.dead = set(dead)
         self.wait(6)
-        assert isinstance(recovery := self._parts[0], AutoRecovery)
-        asyncio.run(recovery.arm_lease())
+        asyncio.run(self._parts[0].arm_lease())
         return [value for name, _, value in _healing_samples(self.supervisor) if name == "witness_margin"]
 
 
