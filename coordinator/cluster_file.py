@@ -25,7 +25,7 @@ STORE_SCHEMA = "cw-snapshot/cluster/2"
 """The schema of a file with a `store`. Older commands refuse it; they would keep records of their own."""
 
 _TLS_KEYS = ("authority", "certificate", "key")
-_KEYS = ("schema", *_TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "store")
+_KEYS = ("schema", *_TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "store")
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):(\d{1,5})")
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
 _PREFIX = re.compile(r"(/[A-Za-z0-9_.-]+)+")
@@ -106,6 +106,8 @@ class ClusterFile:
     """The mistakes that leave the file usable. Each begins with its key."""
     node_states_invalid: bool = False
     """Whether `node_states` is given but is no path. The default folder would then hide drained nodes."""
+    zones: Mapping[str, str] = field(default_factory=dict)
+    """The zone or rack of the nodes for which the file names one. Witnesses are spread over them."""
 
     @classmethod
     def load(cls, path: Path) -> ClusterFile:
@@ -177,6 +179,7 @@ class ClusterFileParser:
             states = self._path("node_states", top["node_states"], self.warnings)
         if "store" in top:
             store = self._store(top["store"], (authority, certificate, key_file))
+        zones = self._zones(top.get("zones", {}), nodes)
         return ClusterFile(
             self.path,
             nodes,
@@ -189,7 +192,14 @@ class ClusterFileParser:
             store=store,
             warnings=tuple(self.warnings),
             node_states_invalid="node_states" in top and states is None,
+            zones=zones,
         )
+
+    def _zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
+        if not isinstance(value, dict) or not all(isinstance(zone, str) for zone in value.values()):
+            self.warnings.append('zones: is not an object of texts; write {"NODE": "ZONE", …}')
+            return {}
+        return {node: value[node] for node in self._names("zones", list(value), nodes, self.warnings)}
 
     def _document(self, data: bytes | None) -> dict[str, Any]:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.witness_choice import choose
 from cw_snapshot.coordinator.cluster.witness_health import witness_warnings
+from cw_snapshot.coordinator.cluster_file import SCHEMA, ClusterFile
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.slurm_output import parse_topology
@@ -72,3 +74,12 @@ def test_slurms_leaf_switches_and_blocks() -> None:
 )
 def test_any_topology_text(text: str) -> None:
     assert all(name and hosts for name, hosts in parse_topology(text).items())
+
+
+@pytest.mark.parametrize(
+    ("zones", "found", "warned"), [({"n1": "a"}, {"n1": "a"}, 0), ({"m1": "a"}, {}, 1), ({"n1": 1}, {}, 1)]
+)
+def test_zones_in_the_cluster_file(zones: object, found: dict[str, str], warned: int) -> None:
+    document = {"schema": SCHEMA, "nodes": nodes(2), "authority": "a", "certificate": "c", "key": "k"}
+    file = ClusterFile.parse(json.dumps({**document, "zones": zones}).encode(), Path("cluster.json"))
+    assert (file.zones, len(file.warnings)) == (found, warned)
