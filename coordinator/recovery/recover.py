@@ -194,7 +194,7 @@ class Recovery:
         report.lost_nodes, report.proofs = found.loss.nodes or found.loss.suspects, found.proofs
         witnesses = WitnessHealth.of(witnesses_of(job, self._cluster), found.survey.awake)
         if job.lease and witnesses.margin < 0:
-            report.notes.append(f"its lease ran out, which ends the trees on healthy nodes too: {witnesses}")
+            report.notes.append(f"its lease was not renewed, which ends healthy trees too: {witnesses}")
         scheduler = scheduler_of(job, self._settings)
         replacement = NodeReplacement(job, self._jobs, self._cluster, scheduler, self._refusals, plan_only)
         with self._sources(found) as offered:

@@ -127,7 +127,7 @@ def nodes_of(found: SlurmJob) -> list[str]:
 
 def switches() -> dict[str, str]:
     """Return, by node name, its leaf switch or block in Slurm's topology; nothing if it has none."""
-    found = {}
+    found: dict[str, str] = {}
     shown = run("show its topology", "scontrol", "show", "topology").stdout
     for switch, hostlist in slurm_output.parse_topology(shown).items():
         nodes = run(f"expand {hostlist}", "scontrol", "show", "hostnames", hostlist).stdout.split()

@@ -57,7 +57,7 @@ def test_the_last_witnesses_are_warned_of(dead: int, said: str) -> None:
     found = witness_warnings(jobs, cluster, list(cluster.nodes)[dead:])
     assert len(found) == bool(said)
     for line in found:
-        assert said in line and "job leased," in line and "Bring back the agent on n1 or n2" in line
+        assert said in line and "job leased" in line and "Bring back the agent on n1 or n2" in line
 
 
 def test_slurms_leaf_switches_and_blocks() -> None:
