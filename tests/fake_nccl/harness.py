@@ -150,6 +150,16 @@ class NcclJob:
 
     def is_gone(self) -> None:
         eventually("the job is gone", lambda: not self.processes(), pause=0.1)
+        eventually("its last lines are in the log", lambda: not self._log_is_open(), pause=0.1)
+
+    def _log_is_open(self) -> bool:
+        """Whether a cw-init still copies the job's output, as it does after the ranks have ended."""
+        for link in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                output = (link / "fd/1").readlink()
+                if output.name == "output.log" and output.is_relative_to(self.logs):
+                    return True
+        return False
 
     def restore(self, *options: str) -> list[int]:
         """Replace what is left of the job by its last snapshot. Returns each rank's first step."""
