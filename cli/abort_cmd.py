@@ -6,8 +6,8 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.operation_records import find_operation
 from cw_snapshot.coordinator.records.operations.abort import abort, describe_outcome
+from cw_snapshot.coordinator.records.operations.lookup import locate
 from cw_snapshot.errors import ExitCode
 
 
@@ -16,14 +16,16 @@ from cw_snapshot.errors import ExitCode
     ExitCode.REFUSED,
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.OK: "the operation was aborted and has ended",
-        ExitCode.REFUSED: "it has ended already, or its command runs on another machine",
+        ExitCode.REFUSED: "it has ended already, or it runs on another machine and there is no cluster store",
+        ExitCode.UNREACHABLE: "the cluster's store does not answer",
         ExitCode.ABORTED: "its command died, or the wait for it was interrupted",
         ExitCode.NOT_FOUND: "no such operation",
     },
 )
-@settings_options()
+@settings_options("cluster")
 @click.argument("operation", metavar="OP")
 def abort_command(context: CommandContext, operation: str) -> None:
     """Abort a running take, restore or migration and wait for it to end.
@@ -31,15 +33,18 @@ def abort_command(context: CommandContext, operation: str) -> None:
     OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. After an aborted take or
     migration the job keeps running. An aborted restore kills what it started, on all nodes. The operation's
     command receives SIGTERM and exits as if you had sent the signal from a terminal.
+
+    With a cluster store, the command may run on any machine. It then hears of the abort within 2 s, or when
+    the job's pause is over.
     """
     context.store()
-    folder = find_operation(context.settings.state_dir, operation)
-    with audit.action(context.settings, "abort", operation=folder.name):
-        record = abort(folder)
+    found = locate(context.settings, operation)
+    with audit.action(context.settings, "abort", operation=found.name):
+        record = abort(found)
     document = {
-        "operation": folder.name,
+        "operation": found.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "phase", "message")},
     }
-    text = f"{folder.name} of job {record['job']} was aborted in phase {record['phase']}"
+    text = f"{found.name} of job {record['job']} was aborted in phase {record['phase']}"
     text += f": {describe_outcome(record)}"
     context.emit("abort", document, lambda: click.echo(text))

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, size_text, truncate
-from cw_snapshot.coordinator.records.operation_records import (
-    DIED,
-    ELSEWHERE,
-    RUNNING,
-    is_node_part,
-    operations_by_age,
-    summary,
-)
+from cw_snapshot.coordinator.records.operation_records import DIED, ELSEWHERE, RUNNING
+from cw_snapshot.coordinator.records.operations.lookup import summaries
+from cw_snapshot.coordinator.records.operations.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.records.requester import format_requester
 
 _RECENT = 10
@@ -73,6 +67,8 @@ def _result(operation: OperationRow) -> str:
         return " ".join([f"{kept['snapshot']} became recoverable.", *why])
     if operation["message"]:
         return " ".join(str(operation["message"]).split())
+    if operation["kind"] == "recover" and operation["standing"] == "ok":
+        return recovery_text(operation)
     return str(operation["snapshot"] or "-") if operation["standing"] == "ok" else "-"
 
 
@@ -97,38 +93,29 @@ def _of_nodes(operation: OperationRow) -> str:
     return f"{operation['id']}: {', '.join(each)}"
 
 
-def _found(state_dir: Path, job: str | None) -> list[OperationRow]:
-    """Return a summary of each operation in the state directory, or of those of `job`, oldest first. A
-    participant's record of an operation is included only if the coordinator's record of it is not here.
-    """
-    folders = operations_by_age(state_dir)
-    names = {folder.name for folder in folders}
-    found = [
-        summary(folder)
-        for folder in folders
-        if not is_node_part(folder.name) or folder.name.partition(".")[0] not in names
-    ]
-    return [operation for operation in found if job is None or operation["job"] == job]
-
-
 @command("status")
-@settings_options()
+@settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Show all records, not only the newest.")
 @click.argument("job", required=False)
 def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
-    """List all takes, restores and migrations, or only those of JOB.
+    """List all takes, restores, migrations and recoveries, or only those of JOB.
 
-    Running ones show their phase and progress, recent ones their outcome.
+    Running ones show their phase and progress, recent ones their outcome. A recovery shows how long the job
+    was down and how much work it lost; only --json lists its restores too.
 
     STATE is `running`, `ok`, an error code with its exit status, `died` if the command exited without
     recording an outcome, or `elsewhere` if it started on another machine and has not ended.
+
+    With a cluster store, the list includes what other machines do to jobs on several nodes. One of their
+    commands also shows as `died` while it is stopped or cut off from the store.
     """
     context.store()
-    operations = shown(_found(context.settings.state_dir, job), everything=everything)
+    found = summaries(context.settings, job, lambda text: note(f"warning: {text}"))
+    operations = shown(found, everything=everything)
 
     def text() -> None:
         now = datetime.now(UTC)
-        print_table(_HEADS, [_row(operation, now) for operation in operations])
+        print_table(_HEADS, [_row(operation, now) for operation in fold_restores(operations)])
         for operation in operations:
             if operation["standing"] == RUNNING and len(operation["progress"]) > 1:
                 click.echo(_of_nodes(operation))

@@ -9,8 +9,9 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.coordinator.jobs.lookup import find_job
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError
-from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, find_operation
+from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError
 from cw_snapshot.coordinator.records.operations import abort
+from cw_snapshot.coordinator.records.operations.lookup import locate
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -29,10 +30,12 @@ class NothingToWaitForError(CwError):
     ExitCode.REFUSED,
     ExitCode.NOT_FOUND,
     ExitCode.ABORTED,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.OK: "the job ended with status 0, or the operation succeeded; any other status of the job "
         "or operation is passed on",
-        ExitCode.REFUSED: "the command of the operation runs on another machine",
+        ExitCode.REFUSED: "the operation runs on another machine, and there is no cluster store",
+        ExitCode.UNREACHABLE: "the cluster's store does not answer",
         ExitCode.ABORTED: "interrupted (the job or operation runs on), or the operation's command died",
         ExitCode.NOT_FOUND: "no such job or operation",
     },
@@ -58,15 +61,15 @@ def wait_command(context: CommandContext, what: str) -> int:
 
 def _operation(context: CommandContext, wanted: str) -> int:
     try:
-        folder = find_operation(context.settings.state_dir, wanted)
+        found = locate(context.settings, wanted)
     except OperationNotFoundError as error:
         if error.ambiguous:
             raise
         raise NothingToWaitForError(wanted=wanted, evidence=error.evidence) from error
-    record = abort.wait(folder)
+    record = abort.wait(found)
     document = {
-        "operation": folder.name,
+        "operation": found.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "message")},
     }
-    context.emit("wait-operation", document, lambda: note(f"{folder.name}: {abort.describe_outcome(record)}"))
+    context.emit("wait-operation", document, lambda: note(f"{found.name}: {abort.describe_outcome(record)}"))
     return int(record.get("exit_code") or 0)

@@ -84,6 +84,8 @@ MIGRATION = (
     *(*MIGRATION_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
     *(Phase.WENT, Phase.SWITCH, Phase.GO, Phase.COMPLETE),
 )
+PAUSING = frozenset({*NCCL_TAKE, *GPU_TAKE, *MIGRATION} - {*MIGRATION_PLAN, Phase.PAGES})
+"""The phases of a take or migration during which the job may be paused."""
 ENDINGS = (Phase.ABORT, Phase.SETTLE)
 PLAN_ONLY = (Phase.PLAN,)
 """The phases of a dry run (`--plan`) of a take or restore, which only checks and reports, and changes

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import platform
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ _TIME_LENGTH = len("20260131T235959Z")
 _MAX_SUGGESTIONS = 5
 """How many operations to suggest when the requested one does not exist."""
 _POLL_SECONDS = 0.05
+_RecordReader = Callable[[str], Mapping[str, Any]]
 
 
 class OperationNotFoundError(CwError):
@@ -49,7 +50,8 @@ class OperationNotFoundError(CwError):
 class JobBeingRestoredError(CwError):
     """Job {job} is being restored, by {operation}.
 
-    Fix: wait for it, or `cw-snapshot abort {operation}` on the machine where its command runs.
+    Fix: wait for it, or `cw-snapshot abort {operation}`; without a cluster store, on the machine where its
+    command runs.
     """
 
     code = "job-is-restored"
@@ -84,38 +86,45 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     :raises SeveralOwnersError: several owners have used the job id, and `latest:JOB` does not say which is
         meant.
     """
-    kept = operations_by_age(state_dir)
-    whole = [folder for folder in kept if not is_node_part(folder.name)]
-    found = _matching(whole, wanted) or _matching(kept, wanted)
+    kept, parent = [folder.name for folder in operations_by_age(state_dir)], operations_dir(state_dir)
+    return parent / choose_operation(kept, wanted, lambda name: read_record(parent / name))
+
+
+def choose_operation(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> str:
+    """Return the id that `wanted` names among those `kept`, which are oldest first. See
+    :func:`find_operation`.
+    """
+    whole = [name for name in kept if not is_node_part(name)]
+    found = _matching(whole, wanted, record_of) or _matching(kept, wanted, record_of)
     if len(found) == 1:
         return found[0]
     suggestions = found or (whole or kept)[-_MAX_SUGGESTIONS:]
     more = f", but {len(found)} with that prefix" if found else ""
-    error = OperationNotFoundError(wanted=wanted, more=more, evidence=[folder.name for folder in suggestions])
+    error = OperationNotFoundError(wanted=wanted, more=more, evidence=list(suggestions))
     error.ambiguous = bool(found)
     raise error
 
 
-def _matching(kept: list[Path], wanted: str) -> list[Path]:
+def _matching(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> Sequence[str]:
     if wanted == "latest":
         return kept[-1:]
     if wanted.startswith(LATEST):
-        return _latest(kept, *parse_latest(wanted))
-    found = [folder for folder in kept if wanted and folder.name.startswith(wanted)]
-    return [folder for folder in found if folder.name == wanted] or found
+        return _latest(kept, record_of, *parse_latest(wanted))
+    found = [name for name in kept if wanted and name.startswith(wanted)]
+    return [wanted] if wanted in found else found
 
 
-def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
-    """Return the folder of a job's newest operation, in a list of at most one.
+def _latest(kept: Sequence[str], record_of: _RecordReader, job: str, owner: str | None) -> list[str]:
+    """Return the id of a job's newest operation, in a list of at most one.
 
     If several owners have used the job id and `owner` is None, this raises `SeveralOwnersError`. The
     exception is a newest operation that is still running: it holds the job's lock, and our error messages
     tell users to refer to it as `latest:JOB`.
     """
     own = [
-        (folder, record)
-        for folder in kept
-        if (record := read_record(folder)).get("job") == job and owner in (None, record.get("owner"))
+        (name, record)
+        for name in kept
+        if (record := record_of(name)).get("job") == job and owner in (None, record.get("owner"))
     ]
     # A take of a container that has no job record is root's, whoever owns the container.
     owners = sorted({str(record.get("owner", ROOT)) for _, record in own} - {ROOT})
@@ -123,7 +132,7 @@ def _latest(kept: list[Path], job: str, owner: str | None) -> list[Path]:
         from cw_snapshot.storage.errors import SeveralOwnersError  # `ps` can do without
 
         raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
-    return [folder for folder, _ in own[-1:]]
+    return [name for name, _ in own[-1:]]
 
 
 def operations_by_age(state_dir: Path) -> list[Path]:
@@ -131,16 +140,17 @@ def operations_by_age(state_dir: Path) -> list[Path]:
     folder = operations_dir(state_dir)
     if not folder.is_dir():
         return []
-
-    def age(path: Path) -> tuple[str, int]:
-        try:
-            return path.name[:_TIME_LENGTH], path.stat().st_mtime_ns
-        except FileNotFoundError:  # it was just deleted
-            return path.name[:_TIME_LENGTH], 0
-
     uid = caller_context.ordinary_uid()
     seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
-    return sorted(seen, key=age)
+    return sorted(seen, key=age_of)
+
+
+def age_of(folder: Path) -> tuple[str, int]:
+    """Return the key that orders operations: the second in which one began, then its last change."""
+    try:
+        return folder.name[:_TIME_LENGTH], folder.stat().st_mtime_ns
+    except FileNotFoundError:  # it was just deleted
+        return folder.name[:_TIME_LENGTH], 0
 
 
 def read_record(folder: Path) -> dict[str, Any]:
@@ -239,6 +249,8 @@ def status_of(record: Mapping[str, Any]) -> str:
     """Return an operation's status: its outcome, `running`, `died` if its command exited without recording
     one, or `elsewhere` if the command runs or ran on another machine or in another container.
     """
+    if "standing" in record:  # from the cluster's store
+        return str(record["standing"])
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
@@ -284,4 +296,20 @@ def summary(folder: Path) -> dict[str, Any]:
         "recoverable": read_recoverable(folder) or None,
         "progress": at.get("nodes", {}),
         "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,
+        **_figures(record.get("kind"), record.get("result", {})),
     }
+
+
+def _figures(kind: object, result: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the few fields of an operation's result that lists of operations show."""
+    found: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
+    found["pause_seconds"] = result.get("pause_seconds")
+    if kind in ("migrate", "recover"):
+        found["moves"] = {t["from"]: t["to"] for t in result.get("trees", ()) if t["from"] != t["to"]}
+    if kind == "migrate":
+        found["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
+    if result.get("recovered"):
+        outage = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
+        copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
+        found["recovery"] = {"outage_seconds": outage, **copied}
+    return found

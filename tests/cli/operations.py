@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.signals import InterruptedBySignalError, ignore_signals, interruptible
 from cw_snapshot.coordinator.node.operations.take_errors import TakeAbortedError
 
-settings = Settings(state_dir=Path(sys.argv[1]))
+settings = Settings(state_dir=Path(sys.argv[1]), cluster=Path(sys.argv[4]) if sys.argv[4] else None)
 with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", "n2"]) as op:
     op.phase("pages")
     op.progress(25, 100, "n1")
@@ -32,11 +32,13 @@ with interruptible(), operation(settings, "take", sys.argv[2], {}, nodes=["n1", 
 
 
 @contextmanager
-def running(state: Path, job: str, hears: str = "hears") -> Iterator[tuple[str, subprocess.Popen[str]]]:
+def running(
+    state: Path, job: str, hears: str = "hears", cluster: Path | None = None
+) -> Iterator[tuple[str, subprocess.Popen[str]]]:
     """An operation's id and its command. It goes on until its stdin says something or ends, or a signal
     comes; a `deaf` one hears no signal, as one that is about to succeed."""
     with subprocess.Popen(
-        [sys.executable, "-c", _WAITS, state, job, hears],
+        [sys.executable, "-c", _WAITS, state, job, hears, cluster or ""],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

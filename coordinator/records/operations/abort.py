@@ -1,5 +1,5 @@
 """Aborting a running operation, or waiting for its end. An abort signals the command that leads the
-operation, and that command resumes the job.
+operation, and that command resumes the job. One on another machine is asked through the cluster's store.
 """
 
 from __future__ import annotations
@@ -14,20 +14,30 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.cluster_store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.records.operation_records import (
     DIED,
     ELSEWHERE,
     RUNNING,
+    OperationNotFoundError,
     is_node_part,
     operations_by_age,
     read_progress,
     read_record,
     status_of,
 )
+from cw_snapshot.coordinator.records.operations.lookup import RemoteOperation
+from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.errors import CwError, ExitCode
 
 _POLL = timedelta(milliseconds=200)
+_STORE_POLL = timedelta(milliseconds=500)
+_SILENCE = timedelta(seconds=15)
+"""The longest time for which the cluster's store shows a dead command as alive, plus that until a living one
+notices a request or holds its key again.
+"""
 _EXIT_TIMEOUT = timedelta(seconds=5)
 """How long to wait for a coordinator's process to exit after its operation has ended. There is a limit
 because a program that uses our Python API keeps running afterwards.
@@ -82,6 +92,18 @@ class OperationDiedError(CwError):
     """
 
     code = "operation-died"
+    exit_code = ExitCode.ABORTED
+
+
+class OperationSilentError(CwError):
+    """The command of operation {operation} on {host} has died, or is stopped or cut off from the cluster's
+    store{phase}.
+
+    Fix: `cw-snapshot ps` shows whether the job runs. `cw-snapshot status` on {host} shows the outcome, if
+    there is one.
+    """
+
+    code = "operation-silent"
     exit_code = ExitCode.ABORTED
 
 
@@ -150,22 +172,81 @@ def _final_record(folder: Path) -> dict[str, Any]:
     return record
 
 
-def abort(folder: Path) -> dict[str, Any]:
+def abort(operation: Path | RemoteOperation) -> dict[str, Any]:
     """Send SIGTERM to the command of an operation, wait until the operation has ended, and return its record.
 
     :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    :raises OperationSilentError, ClusterStoreUnreachableError: the same, for another machine's.
     """
+    record = _abort_here(operation) if isinstance(operation, Path) else _abort_remote(operation)
+    if record["outcome"] == "ok":
+        raise AbortedTooLateError(operation=operation.name)
+    return record
+
+
+def _abort_remote(operation: RemoteOperation) -> dict[str, Any]:
+    if (record := _read_remote(operation))["outcome"] != RUNNING:
+        raise OperationEndedError(operation=operation.name, outcome=describe_outcome(record))
+    operation.shared.request_abort(operation.name)  # a command that was only stopped finds it later
+    return _wait_remote(operation)
+
+
+def _read_remote(operation: RemoteOperation) -> dict[str, Any]:
+    if (record := operation.shared.find(operation.name)) is None:
+        raise OperationNotFoundError(wanted=operation.name, more=" any more")
+    return record
+
+
+def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
+    """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
+    and afterwards the command gets time to hold its key again.
+    """
+    answered, trusted_from = time.monotonic(), 0.0
+    while True:
+        try:
+            record, answered = _read_remote(operation), time.monotonic()
+        except ClusterStoreUnreachableError:
+            if time.monotonic() > answered + _SILENCE.total_seconds():
+                raise
+            trusted_from = time.monotonic() + _SILENCE.total_seconds()
+        else:
+            if record["outcome"] != RUNNING:
+                return record
+            if record["standing"] == DIED and answered > trusted_from:
+                phase = f"; it was last seen in phase {record['phase']}" if record["phase"] else ""
+                raise OperationSilentError(operation=operation.name, host=record["who"]["host"], phase=phase)
+        time.sleep(_STORE_POLL.total_seconds())
+
+
+def _abort_here(folder: Path) -> dict[str, Any]:
     with _open_command(folder) as (command, runs):
         if not runs:
             raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
         with suppress(ProcessLookupError):  # it is already exiting
             signal.pidfd_send_signal(command, signal.SIGTERM)
         _await(folder, command)
-    record = _final_record(folder)
-    if record["outcome"] == "ok":
-        raise AbortedTooLateError(operation=folder.name)
-    return record
+    return _final_record(folder)
+
+
+def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: timedelta) -> list[str]:
+    """As :func:`abort_takes_and_migrations`, for the commands of other machines that share a store."""
+    if (shared := SharedOperations.of(settings)) is None:
+        return []
+    own = {folder.name for folder in operations_by_age(settings.state_dir)}
+    running = (name for name, record in shared.all().items() if _is_running_take_or_migration(record, job))
+    remote = [name for name in running if name not in own]
+    for name in remote:
+        shared.request_abort(name, patience)
+    deadline = time.monotonic() + (patience + _SILENCE).total_seconds()
+    for name in remote:
+        while status_of(shared.find(name) or {}) == RUNNING and time.monotonic() < deadline:
+            time.sleep(_STORE_POLL.total_seconds())
+    return remote
+
+
+def _is_running_take_or_migration(record: dict[str, Any], job: str) -> bool:
+    return record.get("job") == job and record["kind"] in ("take", "migrate") and status_of(record) == RUNNING
 
 
 def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
@@ -175,11 +256,7 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
     ended = []
     for folder in operations_by_age(state_dir):
         record = {} if is_node_part(folder.name) else read_record(folder)
-        if (
-            record.get("job") == job
-            and record["kind"] in ("take", "migrate")
-            and status_of(record) == RUNNING
-        ):
+        if _is_running_take_or_migration(record, job):
             ended.append(folder.name)
             with suppress(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
                 for number, limit in (
@@ -192,15 +269,18 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
     return ended
 
 
-def wait(folder: Path) -> dict[str, Any]:
+def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
     """Wait until an operation has ended, and return its record.
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.
+    :raises OperationSilentError, ClusterStoreUnreachableError: the same, for another machine's.
     """
-    with _open_command(folder) as (command, runs):
+    if isinstance(operation, RemoteOperation):
+        return _wait_remote(operation)
+    with _open_command(operation) as (command, runs):
         if runs:
-            _await(folder, command)
-    return _final_record(folder)
+            _await(operation, command)
+    return _final_record(operation)
 
 
 def _await(folder: Path, command: int) -> None:

@@ -25,10 +25,12 @@ from cw_snapshot.coordinator.records.operation_records import (
     RECOVERABLE,
     RUNNING,
     host,
+    is_node_part,
     operations_dir,
 )
 from cw_snapshot.coordinator.records.operations.expiry import delete_old_records
 from cw_snapshot.coordinator.records.operations.progress import ProgressFile
+from cw_snapshot.coordinator.records.operations.publisher import published
 from cw_snapshot.coordinator.records.requester import identify_requester
 from cw_snapshot.coordinator.settings import Settings
 from cw_snapshot.coordinator.state import NoStateDirError, make_private_dir, write_json
@@ -123,7 +125,7 @@ def operation(
     name: str | None = None,
 ) -> Iterator[Operation]:
     """A context that records a take, restore or migration in the state directory and the audit trail, from
-    its beginning to its outcome.
+    its beginning to its outcome. One on `nodes` is also published in the cluster's store.
 
     :param details: fields for the record that describe the request, such as the command's `options`.
     :param nodes: the nodes that the operation runs on; None for this one.
@@ -181,8 +183,18 @@ def _recorded(
     except OSError as error:
         shutil.rmtree(folder, ignore_errors=True)
         raise NoStateDirError(path=settings.state_dir, why=error.strerror) from error
-    try:
+    shared = nodes is not None and not is_node_part(name)
+    with (
+        published(settings, name, lambda: op._progress.phase_name) if shared else nullcontext(),
+        _outcome_recorded(op, record),
+    ):
         yield op
+
+
+@contextmanager
+def _outcome_recorded(op: Operation, record: dict[str, Any]) -> Iterator[None]:
+    try:
+        yield
     except BaseException as error:
         record["outcome"] = error.code if isinstance(error, CwError) else type(error).__name__
         record["exit_code"] = _exit_code(error)

@@ -1,0 +1,37 @@
+"""Showing a recovery as one operation, in `status` and on the status page. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Return these summaries without the restores of the recoveries among them. A recovery shows the phase
+    and progress of its running restore.
+    """
+    folded = {operation["id"]: operation for operation in operations}
+    for operation in operations:
+        if whole := folded.get(str(operation.get("within"))):
+            del folded[operation["id"]]
+            if operation["standing"] == whole["standing"] == "running":
+                folded[whole["id"]] = {**whole, **{key: operation[key] for key in ("phase", "progress")}}
+    return list(folded.values())
+
+
+def recovery_text(operation: Mapping[str, Any]) -> str:
+    """Return what a successful recovery did and cost, from its summary."""
+    if not (recovery := operation.get("recovery")):
+        return "nothing was lost"
+    parts = [", ".join(f"{source} -> {target}" for source, target in operation["moves"].items())]
+    if (outage := recovery["outage_seconds"]) is not None:
+        parts.append(
+            f"down for {'' if recovery['death_timed_by'] != 'command' else 'at least '}{_span(outage)}"
+        )
+    if (redone := recovery["redone_seconds"]) is not None:
+        parts.append(f"{_span(redone)} of work lost")
+    return "; ".join(filter(None, [*parts, f"from {operation['snapshot']}"]))
+
+
+def _span(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
