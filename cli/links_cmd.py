@@ -34,6 +34,7 @@ the former spelling of `network test`.
     "links",
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.ABORTED: "an agent does not answer in time",
         ExitCode.NOT_FOUND: "no such job or node",

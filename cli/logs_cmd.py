@@ -23,6 +23,7 @@ _POLL = timedelta(milliseconds=200)
     "logs",
     ExitCode.NOT_FOUND,
     ExitCode.ABORTED,
+    ExitCode.UNREACHABLE,
     meanings={ExitCode.ABORTED: "interrupted, the job runs on; or a node does not answer"},
 )
 @settings_options("cluster")

@@ -20,6 +20,7 @@ from cw_snapshot.errors import CwError, ExitCode
     ExitCode.REFUSED,
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
+    ExitCode.UNREACHABLE,
     meanings={
         ExitCode.REFUSED: "a job still runs, or may",
         ExitCode.ABORTED: "interrupted, or a node does not answer",
@@ -62,7 +63,7 @@ def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
 def _remove_from_nodes(context: CommandContext, job: str) -> None:
     """Remove a job from every node of the cluster, since earlier incarnations may have run on any of them.
 
-    This machine's record is removed last, so that the command can be repeated.
+    The job's record is removed last, so that the command can be repeated.
     """
     from cw_snapshot.coordinator.cluster.agents import answers_of, ask_each
     from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running

@@ -21,6 +21,7 @@ _OUTCOMES = {
     ExitCode.REFUSED,
     ExitCode.ABORTED,
     ExitCode.NOT_FOUND,
+    ExitCode.UNREACHABLE,
     ExitCode.HARMED,
     meanings={
         ExitCode.OK: "the migration is committed or aborted on all nodes, or none was open",

@@ -7,7 +7,9 @@ NODE` a worker of it. FAULTS is a file: empty, or one fault for the next operati
 `python faults.py command VICTIM SIDE PHASE WORDS...` is a command of the coordinator that is killed,
 stopped or asked to end (`kill`, `hang`, `term`), or waits so long (`wait=SECONDS`), before a phase is told or
 when the first node has done it; or before or after `commit`. `late=PID:SECONDS` stops that process, an
-agent, for so long before the phase is told.
+agent, for so long before the phase is told. `store-hangs=PID,PID` stops etcd's members for good, and then
+prints the phase of each call to the store that the command waits for. `before call=End` is before its first
+such call to an agent.
 
 - VICTIM: `worker`, `agent`, `guard`, `criu` or `all` but criu is killed, `hang` stops the worker,
   `agent-hang` the agent, and `cut` takes the node's management NIC down; `pid=PID` kills that process,
@@ -140,8 +142,27 @@ def arrange(kind: type[Any], faults: Path, node: str) -> None:
     kind.run_phase = do
 
 
-COMMANDS = ("kill", "term", "wait", "late")
+COMMANDS = ("kill", "term", "wait", "late", "store-hangs")
 """What happens to the command of an operation, not to a node; `hang` may be either."""
+
+
+_told: list[str] = []
+"""The phases that the command has sent."""
+
+
+def _hang_store(pids: str) -> None:
+    from cw_snapshot.coordinator.cluster_store.etcd.client import EtcdClient
+
+    run = EtcdClient.run
+
+    def reported(client: EtcdClient, work: Any) -> Any:
+        if threading.current_thread() is threading.main_thread():
+            print(f"waits for the store after {_told[-1]}", file=sys.stderr)
+        return run(client, work)
+
+    for pid in pids.split(","):
+        stop_wholly(int(pid))
+    EtcdClient.run = reported  # type: ignore
 
 
 def _strike_command(victim: str) -> None:
@@ -150,7 +171,9 @@ def _strike_command(victim: str) -> None:
         case "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         case "hang":
-            os.kill(os.getpid(), signal.SIGSTOP)
+            signal.raise_signal(signal.SIGSTOP)  # this thread first
+        case "store-hangs":
+            _hang_store(which)
         case "term":
             os.kill(os.getpid(), signal.SIGTERM)
         case "wait":
@@ -165,18 +188,29 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
+    from cw_snapshot.coordinator.cluster.agents import AgentClient
     from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
     from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
     from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
     from cw_snapshot.storage.catalog.repository import Repository
 
     struck: list[str] = []
+    first, call = threading.Lock(), AgentClient._call
     tell, handle, commit = AgentTransport.send_phase, PhaseDriver._handle, Repository.commit
 
     def told(links: AgentTransport, what: Phase) -> None:
         if (side, phase) == ("before", what.value):
             _strike_command(victim)
+        _told.append(what.value)
         tell(links, what)
+
+    def called(client: AgentClient, name: str, *words: Any) -> Any:
+        if (side, phase) == ("before", f"call={name}"):
+            with first:
+                if not struck:
+                    struck.append(phase)
+                    _strike_command(victim)
+        return call(client, name, *words)
 
     def handled(conductor: PhaseDriver, arrived: InboxMessage) -> Phase | None:
         voted = isinstance(arrived.what, PhaseAnswer) and arrived.what.vote.phase == phase
@@ -194,6 +228,7 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         return result
 
     AgentTransport.send_phase, PhaseDriver._handle, Repository.commit = told, handled, committed  # type: ignore
+    AgentClient._call = called  # type: ignore
 
 
 def main(words: Sequence[str]) -> int:

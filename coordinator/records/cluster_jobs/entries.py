@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -88,10 +87,8 @@ class JobEntries:
                 for name in new.parts.keys() - old.parts.keys():
                     with suppress(StoreConflictError):  # only our own write can have this name
                         store.put(_part_key(job, name), {"zstd": new.parts[name]}, None)
-                # `write` lets the store recognize this write when it gets no answer and reads it back.
-                document = {**new.document, "write": os.urandom(8).hex()} if entry else None
                 with suppress(StoreConflictError):
-                    store.put(_key(job), document, version)
+                    store.put(_key(job), new.document or None, version)
                     break
         self._remember(job, new)
         with suppress(ClusterStoreUnreachableError), self.reaching() as store:
@@ -102,9 +99,9 @@ class JobEntries:
     def _read(self, job: str) -> tuple[PackedEntry, str | None]:
         damaged = None
         while found := self.store.get(_key(job)):
-            document = {name: value for name, value in found.document.items() if name != "write"}
+            before = self._newest.get(job, _NOTHING)
             try:
-                packed = unpack(document, partial(self._read_part, job), self._newest.get(job, _NOTHING))
+                packed = unpack(found.document, partial(self._read_part, job), before)
             except ValueError as error:
                 if found.version == damaged:
                     raise StateDamagedError(path=self.place(job), why=str(error)) from error
